@@ -237,7 +237,7 @@ class ConfigResolver:
         return EffectiveValue(name, value, format_value(value), source, tuple(synonyms))
 
     def _iter_synonyms_from_preferred_key(self, names: tuple[str, ...]) -> Iterator[ConfigSynonym]:
-        """Yield the synonym chain from the first entry for the preferred key, `names[0]` (e.g. log.retention.ms).
+        """Yield the synonyms in order of precedence, skipping those before the first one named `names[0]`.
 
         Nothing is yielded if `names[0]` is unset and has no default. As in Kafka, retention.ms therefore lists no
         synonyms if only log.retention.hours is set.

@@ -107,7 +107,7 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     partition.NotEnoughReplicas: ErrorCode.NOT_ENOUGH_REPLICAS,
     partition.DeleteRecordsPolicyViolation: ErrorCode.POLICY_VIOLATION,
     partition.PartitionOffline: ErrorCode.KAFKA_STORAGE_ERROR,
-    partition.DeliverySearchTimeout: ErrorCode.REQUEST_TIMED_OUT,
+    partition.DeliveryWatermarkTimeout: ErrorCode.REQUEST_TIMED_OUT,
     partition.FutureLogNameTooLong: ErrorCode.INVALID_TOPIC_EXCEPTION,
     partition.LogDirNotFound: ErrorCode.LOG_DIR_NOT_FOUND,
     partition.LogDirOffline: ErrorCode.KAFKA_STORAGE_ERROR,

@@ -5,7 +5,7 @@ Classes are named after the Kafka error. The API layer maps them to error codes.
 
 from __future__ import annotations
 
-from odradek.broker.runtime.errors import SecondaryError
+from odradek.broker.runtime.errors import AlreadyReportedError
 
 
 class MetadataError(Exception):
@@ -120,5 +120,5 @@ class CorruptMetadata(MetadataError):
     """The metadata log or a snapshot cannot be replayed."""
 
 
-class ControllerClosed(MetadataError, SecondaryError):
+class ControllerClosed(MetadataError, AlreadyReportedError):
     """The controller stopped, or its log failed, before the operation was committed."""

@@ -12,7 +12,7 @@ import os.path
 from collections.abc import Callable
 
 from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
-from odradek.broker.metadata.controller.topics import TopicPolicy
+from odradek.broker.metadata.controller.topics import TopicControlContext
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import MetadataLog, QuorumState, Voter, format_metadata_dir, read_quorum_state
@@ -259,7 +259,7 @@ def build_topic_policy(
     config: BrokerConfig,
     effective_config: Callable[[MetadataImage], ConfigResolver],
     accepts_replicas: Callable[[MetadataImage], bool],
-) -> TopicPolicy:
+) -> TopicControlContext:
     """Collect the config that governs topic creation.
 
     Args:
@@ -271,7 +271,7 @@ def build_topic_policy(
     Returns:
         The policy to pass to the controller.
     """
-    return TopicPolicy(
+    return TopicControlContext(
         config,
         build_group_coordinator_config(resolver),
         effective_config,

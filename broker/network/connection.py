@@ -7,7 +7,7 @@
 - A connection that is muted for exceeding a quota buffers requests in the same way.
 - Processing pauses while the socket cannot accept earlier responses.
 - After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
-  immediately after sending. A pending request is cancelled unless its handler set `context.survives_disconnect`.
+  immediately after sending. A pending request is cancelled unless its handler set `context.continues_after_disconnect`.
 
 A frame is one size-prefixed request. A response may contain regions, which are byte ranges of log segments. A region is
 cold if it is not in the page cache, and is then loaded in an executor before it is sent.
@@ -204,7 +204,7 @@ class Connection:
         """Pause request processing for `throttle_ms` milliseconds. The current response is still sent."""
         if self.closed or self._is_stopping:
             return
-        self.context.survives_disconnect = False
+        self.context.continues_after_disconnect = False
         self.muted = True
         self.pending = self._resources.loop.call_later(throttle_ms / 1000, self._unmute)
 
@@ -479,7 +479,9 @@ class Connection:
             if self._is_stopping or (self._eof_received and not self.recv_buffer):
                 self.close()
                 return
-        elif self._eof_received and not self.context.survives_disconnect and not (self.muted and self.recv_buffer):
+        elif (
+            self._eof_received and not self.context.continues_after_disconnect and not (self.muted and self.recv_buffer)
+        ):
             # Close in the next loop iteration, so that the request's task can start first. A task that is cancelled
             # before it starts does not run its cleanup code.
             self._resources.loop.call_soon(self.close)
@@ -546,7 +548,7 @@ class Connection:
         self.send_queue.clear()
         self.large_frame = None
         self.recv_buffer = bytearray()
-        if self.pending is not None and not self.context.survives_disconnect:
+        if self.pending is not None and not self.context.continues_after_disconnect:
             self.pending.cancel()
         if self._page_load_task is not None:
             self._page_load_task.cancel()

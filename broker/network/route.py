@@ -40,7 +40,7 @@ class RequestContext:
     principal: str = "User:ANONYMOUS"
     should_close: bool = False
     """Set by a handler to close the connection instead of responding, as when a Produce with acks=0 fails."""
-    survives_disconnect: bool = False
+    continues_after_disconnect: bool = False
     """If True, the handler is not cancelled when the client disconnects.
 
     A handler sets this before it awaits in the middle of a state change that must not be left half done.
@@ -61,7 +61,7 @@ class RequestContext:
         self.api_version = api_version
         self.correlation_id = correlation_id
         self.client_id = client_id
-        self.should_close = self.survives_disconnect = False
+        self.should_close = self.continues_after_disconnect = False
 
 
 class EncodedResponse(NamedTuple):

@@ -34,8 +34,8 @@ class SocketServer:
         scheduler: Runs throttle timers and the idle connection check.
         page_loader: Loads file regions into the page cache before they are sent.
         rate_quotas: Enforces connection creation rate limits.
-        first_reserved_fd: File descriptors from this number up are reserved for files. A new connection is rejected if
-            its socket has such a descriptor.
+        first_reserved_fd: Reject a connection whose socket descriptor is at least this number, so that descriptors
+            remain for log segments.
     """
 
     def __init__(

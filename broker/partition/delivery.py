@@ -25,7 +25,7 @@ from functools import partial
 from itertools import count
 from typing import Protocol
 
-from odradek.broker.partition.errors import DeliverySearchTimeout
+from odradek.broker.partition.errors import DeliveryWatermarkTimeout
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.instruments import DeliveryStats
@@ -109,7 +109,7 @@ class DeliverySearcher:
         """Move a partition's search to the front of the queue and wait for it to finish.
 
         Raises:
-            DeliverySearchTimeout: `deadline` (event loop time, in seconds) passed first.
+            DeliveryWatermarkTimeout: `deadline` (event loop time, in seconds) passed first.
         """
         self.request_search(partition)
         if partition in self._search_queue:
@@ -121,7 +121,7 @@ class DeliverySearcher:
         timer = None if deadline is None else loop.call_at(deadline, _notify_waiters, (future,), False)
         try:
             if not await future:
-                raise DeliverySearchTimeout(str(partition.tp))
+                raise DeliveryWatermarkTimeout(str(partition.tp))
         finally:
             if timer is not None:
                 timer.cancel()
@@ -407,7 +407,7 @@ class DeliveryScheduler:
             deadline: Event loop time in seconds, or None for no timeout.
 
         Raises:
-            DeliverySearchTimeout: The deadline passed first.
+            DeliveryWatermarkTimeout: The deadline passed first.
         """
         partition.release_due_records()
         delivery = partition.delivery

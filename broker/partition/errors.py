@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.broker.runtime.errors import SecondaryError
+from odradek.broker.runtime.errors import AlreadyReportedError
 
 
 class PartitionError(Exception):
@@ -47,7 +47,7 @@ class NotEnoughReplicas(PartitionError):
     """The ISR is smaller than min.insync.replicas for an acks=all append."""
 
 
-class PartitionOffline(PartitionError, SecondaryError):
+class PartitionOffline(PartitionError, AlreadyReportedError):
     """The log directory of the partition has failed."""
 
 
@@ -55,7 +55,7 @@ class DeleteRecordsPolicyViolation(PartitionError):
     """The topic's cleanup.policy does not allow DeleteRecords."""
 
 
-class DeliverySearchTimeout(PartitionError):
+class DeliveryWatermarkTimeout(PartitionError):
     """The request timed out while a log with scheduled delivery was being searched for due records."""
 
 

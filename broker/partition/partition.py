@@ -92,7 +92,7 @@ class DeliveryService(Protocol):
         """Schedule `release_due_records` for the next due time, if this broker leads the partition."""
 
     async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
-        """Wait until the delivery watermark is up to date, or raise DeliverySearchTimeout."""
+        """Wait until the delivery watermark is up to date, or raise DeliveryWatermarkTimeout."""
 
 
 class Partition:
@@ -467,7 +467,7 @@ class Partition:
             deadline: Event loop time in seconds, or None for no timeout.
 
         Raises:
-            DeliverySearchTimeout: The deadline passed first.
+            DeliveryWatermarkTimeout: The deadline passed first.
         """
         delivery = self.log.delivery
         if delivery is not None and delivery.watermark < self.log.high_watermark:

@@ -7,7 +7,7 @@ import os
 from odradek.storage.errors import LogClosed, StorageFailure
 
 
-class SecondaryError(Exception):
+class AlreadyReportedError(Exception):
     """Base class for errors whose root cause has already been logged, and which need no traceback."""
 
 
@@ -20,7 +20,7 @@ def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
     Returns:
         The exception if it may indicate a bug, or None for disk failures and their secondary errors.
     """
-    return None if isinstance(failure, (StorageFailure, LogClosed, SecondaryError)) else failure
+    return None if isinstance(failure, (StorageFailure, LogClosed, AlreadyReportedError)) else failure
 
 
 def format_startup_error(failure: BaseException) -> str:

@@ -22,10 +22,10 @@ MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
 
 _BOUNDED_DECOMPRESSOR_MAX_BLOCKS = 64
-"""BoundedDecompressor gives up after this many snappy or zstd blocks, because each block costs CPU time."""
+"""FastPathDecompressor gives up after this many snappy or zstd blocks, because each block costs CPU time."""
 _ZSTD_MIN_OUTPUT_SIZE = 1024
 _LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
-"""Largest block descriptor byte that BoundedDecompressor accepts, which means blocks of up to 256 KiB.
+"""Largest block descriptor byte that FastPathDecompressor accepts, which means blocks of up to 256 KiB.
 
 The block size must be limited because LZ4 decompresses a whole block regardless of the output limit.
 """
@@ -409,7 +409,7 @@ _DECODERS: dict[int, Callable[[Buffer, int], Iterator[bytes]]] = {
 }
 
 
-class BoundedDecompressor:
+class FastPathDecompressor:
     """Decompresses small payloads at a CPU cost low enough for the event loop thread.
 
     Decoder contexts are reused between batches, so instances are not thread-safe.

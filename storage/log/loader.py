@@ -15,9 +15,9 @@ These passes restore the log's invariants after a crash at any point:
 9. Determine the recovery point and high watermark.
 10. If any pass finds a segment with an offset overflow, split it and start again.
 
-Data below the recovery point is not checked, since it was flushed and consumers verify what they read. The passes never
-overwrite their inputs in place, so the next startup can repeat them after an interruption. Unrecognized files and
-directories are left alone.
+Data below the recovery point is checked only if its indexes must be rebuilt, since it was flushed and consumers verify
+what they read. The passes never overwrite their inputs in place, so the next startup can repeat them after an
+interruption. Unrecognized files and directories are left alone.
 
 Source: Kafka's LogLoader.
 """
@@ -333,7 +333,7 @@ def _recover(
         Whether the producer state was rebuilt up to the log end offset.
     """
     segments = list(state.segments)
-    unflushed_segments = _unflushed_segments(state, parameters)
+    unflushed_segments = _tail_segments_to_check(state, parameters)
     progress.remaining_segments = len(unflushed_segments)
     for segment in segments[: len(segments) - len(unflushed_segments)]:
         if segment in segments_to_recover:
@@ -346,7 +346,8 @@ def _recover(
         next_segment = state.segments.next_segment(segment)
         if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed_segments[:1]:
             repair_rolled_segment(segment, next_segment.base_offset)
-            state.unsynced_files += segment.file_paths()  # A flush would otherwise start after this segment.
+            # The next flush would otherwise skip this segment, because it is below the recovery point.
+            state.unsynced_files += segment.file_paths()
         _check_offset_overflow(state, segment)
         segment.release_files()
     if not segments or (parameters.had_clean_shutdown and segments[-1] not in segments_to_recover):
@@ -368,8 +369,8 @@ def _recover(
     return True
 
 
-def _unflushed_segments(state: LogState, parameters: LoadParameters) -> list[LogSegment]:
-    """Return the segments at the end of the log that may hold unfinished writes."""
+def _tail_segments_to_check(state: LogState, parameters: LoadParameters) -> list[LogSegment]:
+    """Return the active segment after a clean shutdown, otherwise all segments from the recovery point."""
     segments = list(state.segments)
     return segments[-1:] if parameters.had_clean_shutdown else state.segments.from_offset(parameters.recovery_point)
 

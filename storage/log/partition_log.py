@@ -267,7 +267,8 @@ class PartitionLog:
 
     @property
     def first_segment_base_offset(self) -> int:
-        """The base offset of the oldest segment, including removed segments not yet renamed to `.deleted`."""
+        """The base offset of the oldest segment, including segments that retention has dropped from the segment list
+        but whose files are not yet renamed to `.deleted`."""
         state = self._state
         first = state.segments.first().base_offset
         return min(first, *state.pending_deletion_offsets) if state.pending_deletion_offsets else first
@@ -377,7 +378,7 @@ class PartitionLog:
             raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
 
     def offset_for_timestamp(self, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
-        """Run `plan_timestamp_search` synchronously.
+        """Find the first record at or after a timestamp. Blocks on disk I/O.
 
         Args:
             timestamp: Target time in epoch milliseconds.
@@ -393,7 +394,7 @@ class PartitionLog:
         return search.run() if search is not None else None
 
     def offset_of_max_timestamp(self, max_offset: int) -> TimestampAndOffset | None:
-        """Run `plan_max_timestamp_search` synchronously.
+        """Find the record with the largest timestamp. Blocks on disk I/O.
 
         Args:
             max_offset: Exclusive upper bound of the result.

@@ -91,7 +91,7 @@ class AlterLogDirsApi:
         self, request: AlterReplicaLogDirsRequest, context: RequestContext
     ) -> AlterReplicaLogDirsResponse:
         """Start moving each partition to its requested log directory, in batches."""
-        context.survives_disconnect = True
+        context.continues_after_disconnect = True
         topics: dict[str, AlterReplicaLogDirTopicResult] = {}
         destinations = iter(_collect_destinations(request.dirs).items())
         while batch := list(islice(destinations, MOVE_BATCH_SIZE)):

@@ -113,7 +113,7 @@ class DeleteRecordsApi:
                     result.error_code = to_error_code(failure, context)
             topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
         if accepted:
-            context.survives_disconnect = True
+            context.continues_after_disconnect = True
             await self._checkpoint_log_start_offsets()
         for partition, result in accepted:
             if partition.log.is_closed:  # the topic was deleted, or the checkpoint write failed

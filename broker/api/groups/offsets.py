@@ -425,7 +425,7 @@ class TxnOffsetCommitApi:
         pending_responses: list[TxnOffsetCommitResponsePartition] = []
         topics = [self._prepare_topic_commit(topic, entries, pending_responses) for topic in request.topics]
         if entries:
-            context.survives_disconnect = True
+            context.continues_after_disconnect = True
             codes = await self._commit(request, context.api_version, entries)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code

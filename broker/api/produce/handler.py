@@ -60,7 +60,7 @@ from odradek.protocol.messages.produce import (
     TopicProduceResponse,
 )
 from odradek.protocol.records.batch import CODEC_MASK, TRANSACTIONAL_BIT
-from odradek.protocol.records.compression import BoundedDecompressor
+from odradek.protocol.records.compression import FastPathDecompressor
 from odradek.storage.errors import InvalidRecord, RecordValidationError
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.validator import ValidatedBatch
@@ -134,7 +134,7 @@ class ProduceApi:
         self._executors = executors
         self._verifier = verifier
         self._internal_topics = internal_topics
-        self._decompressor = BoundedDecompressor()
+        self._decompressor = FastPathDecompressor()
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -168,7 +168,7 @@ class ProduceApi:
             else:
                 if transaction is not None and transaction.unverified_partitions:
                     _copy_records(request)
-                    records_copied = context.survives_disconnect = True
+                    records_copied = context.continues_after_disconnect = True
                     verifications = await self._verifier.verify(*transaction)
         for topic in request.topic_data:
             name: str | None = topic.name
@@ -189,7 +189,7 @@ class ProduceApi:
                     if not can_validate_inline or not partition.durability.has_append_capacity:
                         if not records_copied:
                             _copy_records(request)
-                            records_copied = context.survives_disconnect = True
+                            records_copied = context.continues_after_disconnect = True
                         if not can_validate_inline:
                             validation_outcome = await self._validate_in_executor(partition, data.records, version)
                         await partition.durability.wait_for_append_capacity()

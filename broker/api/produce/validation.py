@@ -21,7 +21,7 @@ from odradek.protocol.records.batch import (
     TRANSACTIONAL_BIT,
     header_from_fields,
 )
-from odradek.protocol.records.compression import BoundedDecompressor, CompressionType
+from odradek.protocol.records.compression import CompressionType, FastPathDecompressor
 from odradek.storage.types import TopicPartition
 
 FIRST_VERSION_WITH_ABORTABLE_ERROR = 11
@@ -169,7 +169,7 @@ class DecompressionBudget:
 
     __slots__ = ("_decompressor", "_remaining_ns")
 
-    def __init__(self, decompressor: BoundedDecompressor) -> None:
+    def __init__(self, decompressor: FastPathDecompressor) -> None:
         self._decompressor = decompressor
         self._remaining_ns = DECOMPRESSION_BUDGET_NS
 

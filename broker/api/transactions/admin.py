@@ -193,7 +193,7 @@ class PartitionTransactionsApi:
         self, request: WriteTxnMarkersRequest, context: RequestContext
     ) -> WriteTxnMarkersResponse:
         """Write commit or abort markers. Results are grouped by producer id."""
-        context.survives_disconnect = True
+        context.continues_after_disconnect = True
         codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
         marker_count = 0
         for marker in request.markers:

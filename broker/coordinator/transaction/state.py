@@ -74,7 +74,8 @@ class TransactionMetadata(NamedTuple):
     partitions: frozenset[TopicPartition] = frozenset()
     started_ms: int = NO_START_TIMESTAMP
     previous_producer_id: int = NO_PRODUCER_ID
-    """Producer id before the last transition. Identifies a retry that still carries a replaced producer id."""
+    """Producer id before the last transition. Used to recognize a retried request that has the old producer id after
+    epoch exhaustion."""
     next_producer_id: int = NO_PRODUCER_ID
     """Producer id to switch to once the markers are written, if the epoch is exhausted."""
     last_producer_epoch: int = NO_PRODUCER_EPOCH

@@ -105,7 +105,7 @@ class DeleteTopicResult(NamedTuple):
     error: MetadataError | None = None
 
 
-class TopicPolicy(NamedTuple):
+class TopicControlContext(NamedTuple):
     """The broker config that governs topic creation and deletion."""
 
     broker_config: BrokerConfig
@@ -121,7 +121,7 @@ class TopicPolicy(NamedTuple):
         return frozenset() if self.accepts_replicas(image) else frozenset({self.broker_config.node_id})
 
 
-def internal_topic(name: str, policy: TopicPolicy) -> NewTopic | None:
+def internal_topic(name: str, policy: TopicControlContext) -> NewTopic | None:
     """Return the single-replica definition of an internal topic, or None for any other name."""
     configs = INTERNAL_TOPIC_CONFIGS.get(name)
     if configs is None:
@@ -143,7 +143,7 @@ def internal_topic(name: str, policy: TopicPolicy) -> NewTopic | None:
 def plan_create_topics(
     image: MetadataImage,
     topics: Sequence[NewTopic],
-    policy: TopicPolicy,
+    policy: TopicControlContext,
     new_topic_id: Callable[[], bytes],
     charge_quota: ChargeMutationQuota = unlimited_quota,
 ) -> ControllerResult[list[CreateTopicResult]]:
@@ -197,7 +197,7 @@ def plan_delete_topics(
     return ControllerResult(records, results)
 
 
-def _count_requested_partitions(topics: Iterable[NewTopic], policy: TopicPolicy) -> int:
+def _count_requested_partitions(topics: Iterable[NewTopic], policy: TopicControlContext) -> int:
     total = 0
     for topic in topics:
         if topic.assignments:
@@ -232,7 +232,7 @@ def _check_name(image: MetadataImage, name: str, names_by_collision_key: Mapping
         raise InvalidTopic(f"Topic '{name}' collides with existing topic: {other}")
 
 
-def _build_partitions(image: MetadataImage, topic: NewTopic, policy: TopicPolicy) -> list[PartitionImage]:
+def _build_partitions(image: MetadataImage, topic: NewTopic, policy: TopicControlContext) -> list[PartitionImage]:
     if topic.assignments:
         return _build_assigned_partitions(image, topic)
     if topic.replication_factor == 0 or topic.replication_factor < USE_DEFAULT:

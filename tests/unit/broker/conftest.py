@@ -10,7 +10,7 @@ import pytest
 
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
 from odradek.broker.metadata.controller.quorum_controller import Controller, SnapshotPolicy
-from odradek.broker.metadata.controller.topics import TopicPolicy
+from odradek.broker.metadata.controller.topics import TopicControlContext
 from odradek.broker.metadata.image import EndpointImage
 from odradek.broker.metadata.log import MAX_BATCH_BYTES, MetadataLog, Voter, format_metadata_dir
 from odradek.broker.network.route import EncodedResponse, RequestContext
@@ -76,7 +76,7 @@ class Node:
         resolver = ConfigResolver({})
         return Controller(
             log=self.open_log(),
-            topic_policy=TopicPolicy(
+            topic_policy=TopicControlContext(
                 self.config,
                 GroupCoordinatorConfig(offsets_topic_num_partitions=3),
                 lambda image: resolver,

@@ -465,7 +465,7 @@ class ClassicGroupManager:
             else:
                 # Report the old leader id, so that a restarted leader acts as a follower and computes no assignment.
                 group.complete_join(
-                    new_member, replace_leader(build_join_result(group, new_member), previous_leader_id)
+                    new_member, as_follower_join_result(build_join_result(group, new_member), previous_leader_id)
                 )
 
         return CoordinatorResult(None, (group_metadata_record(group),), on_written, replay_records=False)
@@ -586,7 +586,7 @@ class ClassicGroupManager:
         return self._rebalancer.maybe_complete_join_phase(group)
 
 
-def replace_leader(result: JoinResult, leader: str) -> JoinResult:
+def as_follower_join_result(result: JoinResult, leader: str) -> JoinResult:
     """Override the leader id and clear the member list, for clients that do not support KIP-814."""
     return result._replace(leader=leader, members=())
 

@@ -14,7 +14,7 @@ from odradek.broker.metadata.controller.partitions import NewPartitions, plan_cr
 from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
 from odradek.broker.metadata.controller.topics import (
     NewTopic,
-    TopicPolicy,
+    TopicControlContext,
     TopicToDelete,
     internal_topic,
     plan_create_topics,
@@ -57,7 +57,7 @@ from odradek.storage.types import TopicPartition
 
 DIR, OTHER_DIR = bytes([9]) * 16, bytes([8]) * 16
 _RESOLVER = ConfigResolver({})
-POLICY = TopicPolicy(
+POLICY = TopicControlContext(
     BrokerConfig(num_partitions=3), GroupCoordinatorConfig(offsets_topic_num_partitions=5), lambda image: _RESOLVER
 )
 

@@ -56,7 +56,7 @@ class EchoDispatcher:
         return self.now_ns
 
     def execute(self, data: memoryview, connection: Connection) -> tuple[bool, Any]:
-        connection.context.survives_disconnect = bytes(data).startswith(b"write")
+        connection.context.continues_after_disconnect = bytes(data).startswith(b"write")
         if bytes(data).startswith(b"poll"):
             self.seen.append(bytes(data))
             self.delayed.append(FakeDelayedRequest())

@@ -1,4 +1,4 @@
-"""BoundedDecompressor either matches `decompress` or returns None, at a bounded cost."""
+"""FastPathDecompressor either matches `decompress` or returns None, at a bounded cost."""
 
 import gzip
 import time
@@ -10,7 +10,7 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.protocol.records.compression import BoundedDecompressor, CompressionType, compress, decompress
+from odradek.protocol.records.compression import CompressionType, FastPathDecompressor, compress, decompress
 from tests.unit.protocol.records.test_decompression_bombs import BOMBS, xerial
 
 KIB = 1024
@@ -28,7 +28,7 @@ CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, Com
 def test_round_trip_within_limit_else_none(codec: CompressionType, piece: bytes, count: int, max_size: int) -> None:
     data = piece * count
     payload = compress(codec, data)
-    section = BoundedDecompressor().try_decompress(codec, memoryview(payload), max_size)
+    section = FastPathDecompressor().try_decompress(codec, memoryview(payload), max_size)
     assert section == (data if max(len(data), len(payload)) <= max_size else None)
 
 
@@ -46,7 +46,7 @@ def test_corrupt_payload_matches_decompress_or_returns_none(
         del payload[position:]
     else:
         payload += draw.draw(st.one_of(st.binary(min_size=1, max_size=9), st.just(bytes(payload))))
-    decompressor = BoundedDecompressor()
+    decompressor = FastPathDecompressor()
     section = decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE)
     if section is not None:
         assert section == decompress(codec, payload)
@@ -60,12 +60,12 @@ def test_corrupt_payload_matches_decompress_or_returns_none(
 def test_size_limit_is_exact(codec: CompressionType) -> None:
     data = bytes(range(256)) * 1024
     payload = memoryview(compress(codec, data))
-    assert BoundedDecompressor().try_decompress(codec, payload, len(data)) == data
-    assert BoundedDecompressor().try_decompress(codec, payload, len(data) - 1) is None
+    assert FastPathDecompressor().try_decompress(codec, payload, len(data)) == data
+    assert FastPathDecompressor().try_decompress(codec, payload, len(data) - 1) is None
 
 
 def test_unknown_codec_returns_none() -> None:
-    assert BoundedDecompressor().try_decompress(7, memoryview(b"whatever"), MAX_SIZE) is None
+    assert FastPathDecompressor().try_decompress(7, memoryview(b"whatever"), MAX_SIZE) is None
 
 
 EXPENSIVE_PAYLOADS = {
@@ -83,14 +83,14 @@ EXPENSIVE_PAYLOADS = {
 @pytest.mark.parametrize("bomb", EXPENSIVE_PAYLOADS)
 def test_expensive_payload_returns_none(bomb: str) -> None:
     codec, payload = EXPENSIVE_PAYLOADS[bomb]
-    assert BoundedDecompressor().try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+    assert FastPathDecompressor().try_decompress(codec, memoryview(payload), MAX_SIZE) is None
 
 
 @pytest.mark.parametrize("bomb", [*BOMBS, *EXPENSIVE_PAYLOADS])
 def test_bomb_uses_bounded_time_and_memory(bomb: str) -> None:
     codec, payload = EXPENSIVE_PAYLOADS[bomb] if bomb in EXPENSIVE_PAYLOADS else (BOMBS[bomb][0], BOMBS[bomb][1]())
     payload = payload[: 1024 * KIB]
-    decompressor = BoundedDecompressor()
+    decompressor = FastPathDecompressor()
     decompressor.try_decompress(codec, memoryview(compress(codec, b"loads the module")), MAX_SIZE)
     tracemalloc.start()
     try:

@@ -50,7 +50,7 @@ async def alter(
 ) -> list[tuple[str, list[tuple[int, int]]]]:
     context = request_context(ApiKey.ALTER_REPLICA_LOG_DIRS, 2)
     response = await AlterLogDirsApi(manager.alter).alter_replica_log_dirs(request(*dirs), context)
-    assert context.survives_disconnect
+    assert context.continues_after_disconnect
     return [
         (topic.topic_name, [(item.partition_index, item.error_code) for item in topic.partitions])
         for topic in response.results

@@ -59,7 +59,7 @@ async def test_log_start_offset_is_checkpointed_before_response(harness: DeleteR
     assert await harness.delete(("t", 0, 4)) == [(0, 4)]
     assert partition.log.log_start_offset == 4
     assert harness.checkpoints == [{"t-0": 4}]
-    assert harness.context.survives_disconnect
+    assert harness.context.continues_after_disconnect
 
 
 async def test_offset_at_or_below_log_start_is_no_op(harness: DeleteRecordsHarness) -> None:

@@ -10,7 +10,7 @@ import pytest
 from odradek.broker.api.produce.validation import DECOMPRESSION_BUDGET_NS, DecompressionBudget
 from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.builder import build_batch
-from odradek.protocol.records.compression import BoundedDecompressor, CompressionType
+from odradek.protocol.records.compression import CompressionType, FastPathDecompressor
 
 PRODUCER_CODEC_PARTITION: Any = SimpleNamespace(has_broker_side_compression=False)
 RECOMPRESSING_PARTITION: Any = SimpleNamespace(has_broker_side_compression=True)
@@ -23,7 +23,7 @@ def batch_of(size: int, *, count: int = 1, codec: int = CompressionType.LZ4) -> 
 
 
 def new_budget() -> DecompressionBudget:
-    return DecompressionBudget(BoundedDecompressor())
+    return DecompressionBudget(FastPathDecompressor())
 
 
 @pytest.mark.parametrize("codec", CODECS)

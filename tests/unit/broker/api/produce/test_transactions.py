@@ -180,7 +180,7 @@ async def test_batch_survives_buffer_reuse_during_verification(producer: Produce
     frame = batch()
     sending = asyncio.create_task(producer.send_all((0, frame)))
     await asyncio.sleep(0)
-    assert producer.context.survives_disconnect
+    assert producer.context.continues_after_disconnect
     frame[:] = bytes(len(frame))
     producer.coordinator.stall.set()
     (result,) = await sending
