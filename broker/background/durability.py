@@ -148,6 +148,12 @@ class _PendingFlush:
         self.waiters: list[asyncio.Future[None]] = []  # completed when the next flush succeeds or fails
 
 
+def _complete_waiters(waiters: Iterable[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(None)
+
+
 class _FlushTimer(NamedTuple):
     """A log's flush timer and the flush.ms it was computed from, to detect config changes."""
 
@@ -265,17 +271,13 @@ class LogFlusher:
                 try:
                     await self._flush(partition, target_offset)
                 finally:
-                    for waiter in waiters:
-                        if not waiter.done():
-                            waiter.set_result(None)
+                    _complete_waiters(waiters)
         except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
             partition.fail_waiting_requests(failure)
             raise
         finally:
             del self._pending[partition]
-            for waiter in pending.waiters:  # arrived during a flush that raised
-                if not waiter.done():
-                    waiter.set_result(None)
+            _complete_waiters(pending.waiters)  # arrived during a flush that raised
         if not partition.log.is_closed:
             self.schedule_timed_flush(partition)
 
