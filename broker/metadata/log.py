@@ -293,7 +293,7 @@ class MetadataLog:
         self._log.advance_high_watermark(end_offset)
 
     def on_flush_failed(self, plan: FlushPlan) -> None:
-        """Tell the underlying log that a flush from `plan_flush` has failed and is no longer in progress."""
+        """Mark a flush from `plan_flush` as failed, so that it no longer counts as in progress."""
         self._log.durability.on_flush_failed(plan)
 
     def create_snapshot(self, image: MetadataImage) -> None:

@@ -58,7 +58,7 @@ class MarkerWriter:
         self._handlers: dict[str, MarkerHandler] = {}
 
     def register_handler(self, topic: str, handler: MarkerHandler) -> None:
-        """Let a coordinator write the markers of its own internal topic, so that it applies them in log order.
+        """Route an internal topic's transaction markers through its coordinator, which applies them in log order.
 
         Args:
             topic: Name of the internal topic, such as `__consumer_offsets`.

@@ -237,7 +237,7 @@ INVALID_REQUESTS: list[InvalidRequest] = [
     produce(make_batch("x", timestamp=4_102_444_800_000)),
     produce(make_batch("x" * 2_000_000)),
     produce(make_batch("x", **TRANSACTIONAL)),
-    produce(make_batch("x", **TRANSACTIONAL), transactional_id="nobody"),
+    produce(make_batch("x", **TRANSACTIONAL), transactional_id="unknown-id"),
 ]
 
 
@@ -260,7 +260,7 @@ def prepared_client(client: RawClient) -> RawClient:
         client.create_topic("t", 2)
         client.create_topic("c.d")
     find_coordinator(client, "g")
-    find_transaction_coordinator(client, "nobody")
+    find_transaction_coordinator(client, "unknown-id")
     return client
 
 

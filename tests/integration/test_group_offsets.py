@@ -294,7 +294,7 @@ def test_commit_with_wrong_generation_or_member(client: RawClient, connect: Call
     simple = {"member_id": "", "generation_id_or_member_epoch": -1}
     assert member.commit(topic, 11, version, **simple) == 25
     assert member.commit(topic, 12, version, generation_id_or_member_epoch=member.generation - 1) == 22
-    assert member.commit(topic, 13, version, member_id="somebody") == 25
+    assert member.commit(topic, 13, version, member_id="unknown-id") == 25
     assert fetch_committed(client, group, topic)[0] == 10
     member.join()
     assert member.commit(topic, 14, version) == 27

@@ -199,7 +199,7 @@ def test_list_and_describe_transactions(
     idle = RawProducer(client, make_name("txn")).init()
     producer.add_partitions(topic, 1)
     producer.send(topic, "v", partition=1)
-    unknown = make_name("nobody")
+    unknown = make_name("unknown-id")
     find_transaction_coordinator(client, unknown)
     rows = describe_transactions(client, producer.transactional_id, idle.transactional_id, unknown)
     assert [(row.error_code, row.transaction_state) for row in rows] == [(0, "Ongoing"), (0, "Empty"), (NO_SUCH_ID, "")]

@@ -250,7 +250,7 @@ def test_old_producer_is_fenced_on_every_api(client: RawClient, make_name: Calla
 
 def test_mismatched_ids_return_invalid_producer_id_mapping(client: RawClient, make_name: Callable[..., str]) -> None:
     topic, producer = _begin(client, make_name)
-    wrong_transactional_id = RawProducer(client, make_name("nobody"))
+    wrong_transactional_id = RawProducer(client, make_name("unknown-id"))
     wrong_transactional_id.producer_id, wrong_transactional_id.epoch = producer.producer_id, producer.epoch
     wrong_producer_id = RawProducer(client, producer.transactional_id)
     wrong_producer_id.producer_id, wrong_producer_id.epoch = producer.producer_id + 1000, producer.epoch

@@ -631,7 +631,7 @@ class ClassicMemberHandler:
         *,
         has_subscription_changed: bool,
     ) -> CoordinatorResult[None]:
-        """Let a classic static member replace the last KIP-848 member, and downgrade the group."""
+        """Downgrade the group to the classic protocol when a static classic member replaces its last KIP-848 member."""
         is_assignment_stale = group.assignment_epoch < update.group_epoch
         reconciled_member = update.new
         if not is_assignment_stale:

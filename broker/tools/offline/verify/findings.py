@@ -69,7 +69,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "leftover": "removed, or the interrupted operation is completed",
     "unreadable": "the broker takes the directory offline",
 }
-"""What the next broker startup does about a finding, by kind. The text is printed after "on startup:"."""
+"""Maps each kind of finding to its effect on the next broker startup, printed after "on startup:"."""
 
 _TRUNCATED = "recovery truncates the log here"
 _REBUILT = "rebuilt during recovery"
@@ -79,7 +79,7 @@ RECOVERY_EFFECTS: dict[str, str] = {
     **dict.fromkeys((kind for kind in STARTUP_EFFECTS if kind.startswith(("index-", "timeindex-"))), _REBUILT),
     "segment-overlap": _TRUNCATED,
 }
-"""What log recovery does about crash damage, by kind. For an info finding, this overrides STARTUP_EFFECTS."""
+"""Maps each kind of finding to the recovery action that repairs it. Overrides STARTUP_EFFECTS for info findings."""
 
 
 class Finding(NamedTuple):

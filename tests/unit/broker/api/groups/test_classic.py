@@ -375,7 +375,7 @@ async def test_each_leaving_member_has_its_own_result() -> None:
     await harness.time.advance(1000)
     a, _ = [await request for request in requests]
     pending_member = await harness.call(join_request(), 9)
-    entries = [("wrong", "a"), (a.member_id, "a"), ("", "nobody"), ("x", None), (pending_member.member_id, None)]
+    entries = [("wrong", "a"), (a.member_id, "a"), ("", "unknown-id"), ("x", None), (pending_member.member_id, None)]
     response = await harness.call(
         LeaveGroupRequest(group_id="g", members=[MemberIdentity(member_id=m, group_instance_id=i) for m, i in entries]),
         5,

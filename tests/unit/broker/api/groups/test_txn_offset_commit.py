@@ -205,9 +205,9 @@ async def test_member_is_validated_only_if_identified() -> None:
     await harness.call(sync_request(generation, member_id, {}), 5)
     assert await commit(harness, 6, generation_id=generation, member_id=member_id) == 0
     assert await commit(harness, 6, generation_id=generation + 1, member_id=member_id) == E.ILLEGAL_GENERATION
-    assert await commit(harness, 6, generation_id=generation, member_id="somebody") == E.UNKNOWN_MEMBER_ID
-    assert await commit(harness, 6, member_id="somebody") == E.UNKNOWN_MEMBER_ID
-    assert await commit(harness, 6, group_instance_id="somebody") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, generation_id=generation, member_id="unknown-id") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, member_id="unknown-id") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, group_instance_id="unknown-id") == E.UNKNOWN_MEMBER_ID
     assert await commit(harness, 7) == 0
     await end_transaction(harness, commit=True)
     assert await fetch(harness, stable=True) == (7, 0)

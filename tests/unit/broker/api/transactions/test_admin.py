@@ -15,13 +15,13 @@ async def test_an_open_transaction_is_described_with_its_partitions() -> None:
     harness = TransactionRig()
     await harness.time.advance(5)
     producer = await harness.begin("x", ("u", 1), ("t", 2), ("t", 0))
-    request = DescribeTransactionsRequest(transactional_ids=["x", "nobody", ""])
+    request = DescribeTransactionsRequest(transactional_ids=["x", "unknown-id", ""])
     found, unknown, empty = (await harness.call(request, 0)).transaction_states
     assert (found.error_code, found.transactional_id, found.transaction_state) == (0, "x", "Ongoing")
     assert (found.producer_id, found.producer_epoch) == producer
     assert (found.transaction_timeout_ms, found.transaction_start_time_ms) == (60_000, START_MS + 5)
     assert [(topic.topic, topic.partitions) for topic in found.topics] == [("t", [0, 2]), ("u", [1])]
-    assert (unknown.error_code, unknown.transactional_id) == (E.TRANSACTIONAL_ID_NOT_FOUND, "nobody")
+    assert (unknown.error_code, unknown.transactional_id) == (E.TRANSACTIONAL_ID_NOT_FOUND, "unknown-id")
     assert (empty.error_code, empty.transactional_id) == (E.INVALID_REQUEST, "")
 
 
