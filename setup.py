@@ -24,6 +24,8 @@ from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
+PER_RECORD_SOURCES = ("_keys.c", "_scan.c", "_varint.c")
+"""Generated files with loops over native integers, which take a third less time when fully optimised."""
 
 
 def can_compile() -> bool:
@@ -97,9 +99,13 @@ class MypycBuild(build_ext):
         compile_serially = self.compiler.compile
         with ThreadPoolExecutor(os.cpu_count()) as pool:
 
+            def compile_file(source: str, extra_postargs: list[str], **options: object) -> str:
+                level = ["-O3"] if source.endswith(PER_RECORD_SOURCES) else []
+                return compile_serially([source], extra_postargs=[*extra_postargs, *level], **options)[0]
+
             def compile_in_parallel(sources: list[str], **options: object) -> list[str]:
                 largest_first = sorted(sources, key=os.path.getsize, reverse=True)
-                return list(pool.map(lambda source: compile_serially([source], **options)[0], largest_first))
+                return list(pool.map(lambda source: compile_file(source, **options), largest_first))
 
             self.compiler.compile = compile_in_parallel
             super().build_extensions()

@@ -37,3 +37,7 @@ class DecompressedTooLarge(RecordsError):
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(f"decompressed records exceed {limit_bytes} bytes")
         self.limit_bytes = limit_bytes
+
+
+class InlineLimitExceeded(Exception):
+    """A batch needs more CPU time than the event loop can spare. It may be valid: retry in an executor."""

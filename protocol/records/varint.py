@@ -1,56 +1,83 @@
-"""Zigzag varints as used in records. Performance-critical callers decode one-byte varints inline."""
+"""Zigzag varints as used in records.
 
-from typing import Final
+The readers use mypyc's `i64`, which is a machine integer when compiled and an ordinary `int` otherwise. No intermediate
+value leaves the int64 range, so both builds return the same results.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import InvalidBatch
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 MAX_VARINT_SIZE: Final = 5
 MAX_VARLONG_SIZE: Final = 10
 
 
-def read_varint(buffer: Buffer, position: int) -> tuple[int, int]:
-    """Read a signed 32-bit varint at `position`.
+def read_varint(buffer: Buffer, position: i64) -> tuple[i64, i64]:
+    """Read a signed 32-bit varint.
+
+    Args:
+        buffer: The data. Compiled code reads `bytes` about ten times faster than other buffers.
+        position: Position of the varint. Must not be negative, which would index from the end.
 
     Returns:
         (value, next position).
 
     Raises:
-        InvalidBatch: The value exceeds 32 bits.
+        InvalidBatch: The varint exceeds 32 bits or 5 bytes.
         IndexError: The buffer ends inside the varint.
     """
-    raw, position = _read_unsigned(buffer, position, MAX_VARINT_SIZE)
-    if raw > 0xFFFFFFFF:
+    if isinstance(buffer, bytes):
+        first: i64 = buffer[position]
+        if first < 0x80:
+            return (first >> 1) ^ -(first & 1), position + 1
+        second: i64 = buffer[position + 1]
+        if second < 0x80:
+            return ((first & 0x7F) >> 1 | second << 6) ^ -(first & 1), position + 2
+    value, end = read_varlong(buffer, position)
+    if end - position > MAX_VARINT_SIZE or value < -0x80000000 or value > 0x7FFFFFFF:
         raise InvalidBatch("varint does not fit 32 bits")
-    return (raw >> 1) ^ -(raw & 1), position
+    return value, end
 
 
-def read_varlong(buffer: Buffer, position: int) -> tuple[int, int]:
-    """Read a signed 64-bit varint at `position`.
+def read_varlong(buffer: Buffer, position: i64) -> tuple[i64, i64]:
+    """Read a signed 64-bit varint.
+
+    Args:
+        buffer: The data. Compiled code reads `bytes` about ten times faster than other buffers.
+        position: Position of the varint. Must not be negative, which would index from the end.
 
     Returns:
         (value, next position).
 
     Raises:
-        InvalidBatch: The value exceeds 64 bits.
+        InvalidBatch: The varint exceeds 64 bits or 10 bytes.
         IndexError: The buffer ends inside the varint.
     """
-    raw, position = _read_unsigned(buffer, position, MAX_VARLONG_SIZE)
-    if raw > 0xFFFFFFFFFFFFFFFF:
-        raise InvalidBatch("varlong does not fit 64 bits")
-    return (raw >> 1) ^ -(raw & 1), position
-
-
-def _read_unsigned(buffer: Buffer, position: int, max_size: int) -> tuple[int, int]:
-    value = shift = 0
-    for _ in range(max_size):
-        byte = buffer[position]
+    # The sign is split off first, so that the other 63 bits fit a signed integer.
+    byte = _read_byte(buffer, position)
+    sign: i64 = -(byte & 1)
+    magnitude: i64 = (byte & 0x7F) >> 1
+    shift: i64 = 6
+    while byte >= 0x80:
         position += 1
-        if byte < 0x80:
-            return value | byte << shift, position
-        value |= (byte & 0x7F) << shift
+        byte = _read_byte(buffer, position)
+        if shift == 62 and byte > 1:
+            raise InvalidBatch("varint does not fit 64 bits")
+        magnitude |= (byte & 0x7F) << shift
         shift += 7
-    raise InvalidBatch(f"variable-length integer is longer than {max_size} bytes")
+    return magnitude ^ sign, position + 1
+
+
+def _read_byte(buffer: Buffer, position: i64) -> i64:
+    if isinstance(buffer, bytes):
+        return buffer[position]  # compiles to a bounds check and a load
+    return buffer[position]
 
 
 def encode_varint(value: int) -> bytes:

@@ -8,7 +8,11 @@ In addition to passing `mypy --strict`, a compiled module must not:
 
 - bind two exception types to the same `except ... as` name in one function;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
-- test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it).
+- test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);
+- let `i64` arithmetic leave the int64 range, where compiled code wraps and Python does not. `int + i64` is an `i64`, so
+  assign an unbounded value, such as a timestamp delta, to a variable declared as `int` first.
+
+Import `i64` from mypy_extensions under TYPE_CHECKING only, because that package is not a runtime dependency.
 """
 
 from __future__ import annotations
