@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from struct import Struct
 from struct import error as StructError
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ProtocolError
 
 SIZE_PREFIX_BYTES: Final = 4
@@ -139,3 +140,21 @@ def encode_response_header(api_key: int, version: int, correlation_id: int) -> b
     header = _CORRELATION_ID.pack(correlation_id)
     flexible_since = _FLEXIBLE_RESPONSE_SINCE.get(api_key)
     return header if flexible_since is None or version < flexible_since else header + b"\0"
+
+
+def encode_response_frame(body: Any, api_key: int, version: int, correlation_id: int) -> list[Any]:
+    """Encode a complete response.
+
+    Args:
+        body: A response message, or its encoding as bytes.
+        api_key: Request type.
+        version: API version.
+        correlation_id: ID from the request header.
+
+    Returns:
+        The size prefix, header and body as a list of buffers. A Blob in a records field is a separate element.
+    """
+    prefix = bytes(SIZE_PREFIX_BYTES) + encode_response_header(api_key, version, correlation_id)
+    buffers: list[Any] = [bytearray(prefix + body)] if isinstance(body, bytes) else encode(body, version, prefix)
+    pack_size_into(buffers[0], 0, sum(len(buffer) for buffer in buffers) - SIZE_PREFIX_BYTES)
+    return buffers

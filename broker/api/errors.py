@@ -105,6 +105,8 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     partition.FencedLeaderEpoch: ErrorCode.FENCED_LEADER_EPOCH,
     partition.UnknownLeaderEpoch: ErrorCode.UNKNOWN_LEADER_EPOCH,
     partition.NotEnoughReplicas: ErrorCode.NOT_ENOUGH_REPLICAS,
+    partition.NotEnoughReplicasAfterAppend: ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+    partition.ProduceTimeout: ErrorCode.REQUEST_TIMED_OUT,
     partition.DeleteRecordsPolicyViolation: ErrorCode.POLICY_VIOLATION,
     partition.PartitionOffline: ErrorCode.KAFKA_STORAGE_ERROR,
     partition.DeliveryWatermarkTimeout: ErrorCode.REQUEST_TIMED_OUT,

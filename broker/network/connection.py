@@ -1,11 +1,14 @@
-"""A client connection, which receives frames, processes one request at a time and responds in order.
+"""A client connection, which receives frames, runs one handler at a time and responds in request order.
 
 - Small frames are processed in place in a buffer shared by all connections, so an idle connection needs no buffer. A
-  large frame gets a dedicated buffer that grows as data arrives.
-- While a request is pending (such as a delayed fetch or JoinGroup), later requests are buffered up to a limit and
-  processed afterwards. The socket is still read in the meantime, so that a disconnect is detected.
-- A connection that is muted for exceeding a quota buffers requests in the same way.
+  large frame gets a dedicated buffer.
+- A connection processes requests for one time slice, and then continues in the next event loop iteration.
+- While a request is pending (such as a delayed fetch or JoinGroup) or the connection is muted by a quota, later
+  requests are buffered up to a limit. The socket is still read in the meantime, so that a disconnect is detected.
+- Produce is pipelined: once a request has appended its batches and only its response is delayed, later Produce requests
+  are processed. Any other request waits for all earlier responses.
 - Processing pauses while the socket cannot accept earlier responses.
+- A request that closes the connection does so after the responses to earlier requests.
 - After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
   immediately after sending. A pending request is cancelled unless its handler set `context.continues_after_disconnect`.
 
@@ -17,12 +20,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import mmap
 import socket
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from odradek.broker.network.prefetch import PageCacheLoader
-from odradek.broker.network.route import RequestContext
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
@@ -39,38 +44,83 @@ LARGE_FRAME_THRESHOLD_BYTES: Final = SHARED_BUFFER_BYTES // 2
 Reading also pauses once this many unprocessed bytes are buffered. A partly received small frame is always below this
 limit, so it never pauses reading, and the rest of the frame can always be received.
 """
-INITIAL_LARGE_FRAME_BUFFER_BYTES: Final = 1024 * 1024
-"""Initial size of a large frame's buffer.
-
-The buffer grows only as data arrives, because a client could declare a 100 MiB frame and send nothing.
-"""
-MAX_POOLED_BUFFERS: Final = 4
-"""Maximum number of large frame buffers kept for reuse.
-
-Allocating a zeroed buffer takes as long as receiving a frame into it.
-"""
-MAX_REQUESTS_PER_ITERATION: Final = 256
-MAX_ITERATION_NS: Final = 20_000_000
-"""Limit on the time that a connection spends processing requests in one event loop iteration.
-
-MAX_REQUESTS_PER_ITERATION limits the number of requests in the same way.
-"""
-REQUESTS_PER_CLOCK_CHECK: Final = 8
-"""Number of requests between checks of MAX_ITERATION_NS. Most iterations process fewer and skip the check."""
+POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
+MAX_POOLED_BUFFERS: Final = 3
+"""Number of large frame buffers kept for reuse. Faulting in new pages takes longer than receiving a frame."""
+MAX_PIPELINED_REQUESTS: Final = 64
+MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
+"""Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
-_BYTES_TYPES: Final = (bytes, bytearray)
+_API_KEY_BYTES: Final = 2
+_EMPTY: Final = memoryview(b"")
 
 
 class CloseConnection(Exception):
     """Raised by the dispatcher to close the connection instead of responding."""
 
 
-class DelayedRequest(Protocol):
-    """A pending request that completes through a callback instead of a task."""
+class Cancellable(Protocol):
+    """A task or a delayed operation."""
 
-    def cancel(self) -> None:
-        """Cancel the request without invoking its callbacks."""
+    def cancel(self) -> object:
+        """Stop waiting."""
+
+
+class PendingRequest:
+    """A request whose response cannot be sent yet, because it is not ready or because an earlier one is not.
+
+    Attributes:
+        context: The request's context.
+        handler: The rest of a suspended handler, which the connection runs in a task. It calls `delay` or `finish`.
+        waiter: The handler's task or the delayed operation.
+        is_pipelined: Whether later requests of the same API may be processed.
+        outcome: The response buffers, the reason to close the connection, or None while waiting.
+        size_bytes: The amount that counts towards MAX_PIPELINED_BYTES.
+        connection: Set when the connection queues the request.
+    """
+
+    __slots__ = ("connection", "context", "handler", "is_pipelined", "outcome", "size_bytes", "waiter")
+
+    def __init__(self, context: RequestContext) -> None:
+        self.context = context
+        self.handler: Coroutine[Any, Any, None] | None = None
+        self.waiter: Cancellable | None = None
+        self.is_pipelined = False
+        self.outcome: list[Any] | Exception | None = None
+        self.size_bytes = 0
+        self.connection: Connection | None = None
+
+    def delay(self, operation: Cancellable, is_pipelined: bool) -> None:
+        """Record that the handler has returned and that `operation` will supply the response."""
+        self.waiter = operation
+        self.is_pipelined = is_pipelined
+        self._notify()
+
+    def finish(self, outcome: list[Any] | Exception) -> None:
+        """Supply the response buffers, or the reason to close the connection."""
+        self.waiter = None
+        self.outcome = outcome
+        self._notify()
+
+    def _notify(self) -> None:
+        self.handler = None
+        if self.connection is not None:
+            self.connection.on_request_progress(self)
+
+    @property
+    def survives_disconnect(self) -> bool:
+        """Whether the handler is in the middle of a state change that must not be cancelled."""
+        return self.handler is not None and self.context.continues_after_disconnect
+
+    def abandon(self) -> None:
+        """Cancel the request or release its response, because the connection has closed."""
+        if isinstance(self.outcome, list):
+            for buffer in self.outcome:
+                release_if_region(buffer)
+        elif self.waiter is not None and not self.survives_disconnect:
+            self.waiter.cancel()
+            self.waiter = None
 
 
 class Dispatcher(Protocol):
@@ -79,22 +129,19 @@ class Dispatcher(Protocol):
     monotonic_ns: Callable[[], int]
     """Monotonic clock in nanoseconds."""
 
-    def execute(
-        self, frame: memoryview, connection: Connection
-    ) -> tuple[bool, list[Any] | Coroutine[Any, Any, list[Any]] | DelayedRequest]:
+    def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request.
 
         Args:
             frame: Request header and body, without the size prefix.
-            connection: The connection that received the request.
+            context: The connection's context, which receives the header fields.
 
         Returns:
-            (True, response buffers) if the request completed. Otherwise (False, pending), where pending is a coroutine
-            that returns the buffers or a DelayedRequest.
+            The response buffers (none if no response is expected), or the request if it has to wait.
 
         Raises:
             ProtocolError: The request is malformed.
-            CloseConnection: The connection must be closed without a response.
+            CloseConnection: The API or version is unsupported, or the handler failed.
         """
 
 
@@ -106,6 +153,7 @@ class ConnectionResources:
         "dispatcher",
         "loop",
         "max_frame_bytes",
+        "monotonic_ns",
         "on_close",
         "page_loader",
         "shared_buffer",
@@ -122,12 +170,27 @@ class ConnectionResources:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.shared_buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
-        self.buffer_pool: list[bytearray] = []  # unused large frame buffers, all of the initial size
+        self.buffer_pool: list[mmap.mmap] = []
         self.dispatcher = dispatcher
         self.tasks = tasks
         self.max_frame_bytes = max_frame_bytes
         self.page_loader = page_loader
         self.on_close = on_close
+        self.monotonic_ns = dispatcher.monotonic_ns
+
+    def acquire_buffer(self, size: int) -> mmap.mmap:
+        """Return a buffer of at least `size` bytes, or raise OSError.
+
+        An anonymous mapping uses memory only as data arrives. A client could declare a large frame and send nothing.
+        """
+        if self.buffer_pool and size <= POOLED_BUFFER_BYTES:
+            return self.buffer_pool.pop()
+        return mmap.mmap(-1, max(size, POOLED_BUFFER_BYTES), flags=mmap.MAP_PRIVATE)
+
+    def release_buffer(self, buffer: mmap.mmap) -> None:
+        """Offer a buffer for reuse. No handler may be using it."""
+        if len(buffer) == POOLED_BUFFER_BYTES and len(self.buffer_pool) < MAX_POOLED_BUFFERS:
+            self.buffer_pool.append(buffer)
 
 
 class Connection:
@@ -136,11 +199,13 @@ class Connection:
     __slots__ = (
         "_eof_received",
         "_is_reading",
+        "_is_resume_scheduled",
         "_is_stopping",
-        "_large_frame_size_bytes",
+        "_large_buffer",
         "_page_load_task",
         "_resources",
         "_socket",
+        "_unmute_timer",
         "client_host",
         "closed",
         "context",
@@ -149,7 +214,6 @@ class Connection:
         "large_frame_received_bytes",
         "last_active",
         "listener",
-        "muted",
         "pending",
         "recv_buffer",
         "send_queue",
@@ -170,13 +234,13 @@ class Connection:
         self.id = connection_id
         self.context = RequestContext(connection_id, listener, client_host)
         self.send_queue = SendQueue(sock, resources.page_loader)
-        self.recv_buffer = bytearray()  # received but not yet processed
-        self.large_frame: bytearray | None = None  # dedicated buffer for a large frame being received
+        self.recv_buffer = _EMPTY  # received but not yet processed
+        self._large_buffer: mmap.mmap | None = None  # held until the large frame's handler returns
+        self.large_frame: memoryview | None = None  # the large frame being received, a view of that buffer
         self.large_frame_received_bytes = 0
-        self._large_frame_size_bytes = 0
-        # What the next request is waiting for: the request in progress, or the timer that unmutes the connection.
-        self.pending: asyncio.Task[Any] | DelayedRequest | asyncio.TimerHandle | None = None
-        self.muted = False
+        self.pending: list[PendingRequest] = []  # in request order
+        self._unmute_timer: asyncio.TimerHandle | None = None  # set while muted
+        self._is_resume_scheduled = False
         self._page_load_task: asyncio.Task[None] | None = None  # loads the next region into the page cache
         self._is_reading = False
         self._eof_received = False
@@ -190,31 +254,23 @@ class Connection:
 
     def is_busy(self) -> bool:
         """Return True if a request is pending, a response is unsent, or the connection is muted."""
-        return self.pending is not None or bool(self.send_queue)
+        return bool(self.pending) or self._unmute_timer is not None or bool(self.send_queue)
 
     def stop(self) -> None:
-        """Stop processing new requests and close once the current response has been sent."""
+        """Stop processing new requests and close once the pending responses have been sent."""
         self._is_stopping = True
-        if self.muted:
-            self._unmute()
-        elif not self.is_busy():
-            self.close()
+        self._finish_iteration()
 
-    def mute(self, throttle_ms: int) -> None:
-        """Pause request processing for `throttle_ms` milliseconds. The current response is still sent."""
-        if self.closed or self._is_stopping:
-            return
-        self.context.continues_after_disconnect = False
-        self.muted = True
-        self.pending = self._resources.loop.call_later(throttle_ms / 1000, self._unmute)
+    def _mute(self, context: RequestContext) -> None:
+        """Pause request processing for a response's throttle time. Responses are still sent."""
+        if self._unmute_timer is not None:
+            self._unmute_timer.cancel()
+        self._unmute_timer = self._resources.loop.call_later(context.throttle_ms / 1000, self._unmute)
+        context.throttle_ms = 0
 
     def _unmute(self) -> None:
-        pending = self.pending
-        self.muted = False
-        self.pending = None
-        if pending is not None and not self.closed:
-            pending.cancel()
-            self._resume()
+        self._unmute_timer = None
+        self._resume()
 
     # --- receiving ---
 
@@ -228,265 +284,197 @@ class Connection:
             self._resources.loop.remove_reader(self._socket)
 
     def _on_readable(self) -> None:
-        if self.recv_buffer or self.large_frame is not None:
-            self._receive_after_buffered_data()
-            return
-        resources = self._resources
-        buffer = resources.shared_buffer
-        try:
-            received_bytes = self._socket.recv_into(buffer)
-        except (BlockingIOError, InterruptedError):
-            return
-        except OSError:
-            self.close()
-            return
-        if not received_bytes:
-            self._on_eof()
-            return
-        self.last_active = resources.loop.time()
-        if self.pending is not None:
-            self._save_unprocessed_data(received_bytes)
-        elif (
-            SIZE_PREFIX_BYTES <= received_bytes <= resources.max_frame_bytes + SIZE_PREFIX_BYTES
-            and unpack_size(buffer)[0] == received_bytes - SIZE_PREFIX_BYTES
-            and not self._is_stopping
-        ):
-            self._process_single_frame(buffer[SIZE_PREFIX_BYTES:received_bytes])
-        else:
-            self._process_frames(buffer, received_bytes)
-
-    def _receive_after_buffered_data(self) -> None:
-        """Receive when data is already buffered: a partial frame, or requests queued after a pending one."""
-        resources = self._resources
-        buffered = self.recv_buffer
-        large_frame = self.large_frame
-        try:
-            if large_frame is not None:
-                received_bytes = self._socket.recv_into(
-                    memoryview(large_frame)[self.large_frame_received_bytes : self._large_frame_size_bytes]
-                )
-            else:
-                received_bytes = self._socket.recv_into(resources.shared_buffer[len(buffered) :])
-        except (BlockingIOError, InterruptedError):
-            return
-        except OSError:
-            self.close()
-            return
-        if not received_bytes:
-            self._on_eof()
-            return
-        self.last_active = resources.loop.time()
+        if self._is_resume_scheduled:
+            return  # one time slice per event loop iteration
+        shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
+        buffered_bytes = len(self.recv_buffer)
         if large_frame is not None:
-            self.large_frame_received_bytes += received_bytes
-            self._continue_large_frame(large_frame)
+            target = large_frame[self.large_frame_received_bytes :]
+        else:
+            target = shared_buffer[buffered_bytes:] if buffered_bytes else shared_buffer
+        try:
+            received_bytes = self._socket.recv_into(target)
+        except (BlockingIOError, InterruptedError):
             return
-        resources.shared_buffer[: len(buffered)] = buffered
-        end = received_bytes + len(buffered)
-        if self.pending is not None:
-            self._save_unprocessed_data(end)
+        except OSError:
+            self.close()
+            return
+        self.last_active = self._resources.loop.time()
+        if not received_bytes:
+            self._eof_received = True
+            self._resume()
+        elif large_frame is not None:
+            self.large_frame_received_bytes += received_bytes
+            if self.large_frame_received_bytes == len(large_frame):
+                self.large_frame = None
+                self._process_frame(large_frame, self._resources.monotonic_ns() + TIME_SLICE_NS)
+                self._finish_iteration()
         else:
-            self.recv_buffer = bytearray()
-            self._process_frames(resources.shared_buffer, end)
+            if buffered_bytes:
+                shared_buffer[:buffered_bytes] = self.recv_buffer
+            self._process_frames(shared_buffer, buffered_bytes + received_bytes)
 
-    def _save_unprocessed_data(self, end: int) -> None:
-        """Copy the first `end` bytes out of the shared buffer, to be processed after the pending request."""
-        self.recv_buffer = bytearray(self._resources.shared_buffer[:end])
-        if end >= LARGE_FRAME_THRESHOLD_BYTES:
-            self._set_reading(False)
+    def _begin_large_frame(self, received: memoryview, size: int) -> None:
+        try:
+            buffer = self._large_buffer = self._resources.acquire_buffer(size)
+        except OSError as failure:
+            logger.warning("cannot allocate a request buffer size=%d reason=%s", size, failure)
+            self._queue_outcome(failure)
+            return
+        frame = self.large_frame = memoryview(buffer)[:size]
+        frame[: len(received)] = received
+        self.large_frame_received_bytes = len(received)
 
-    def _continue_large_frame(self, large_frame: bytearray) -> None:
-        """Process the large frame if it is complete. Otherwise, grow its buffer if the buffer is full."""
-        if self.large_frame_received_bytes == self._large_frame_size_bytes:
-            self.large_frame = None
-            self._process_frame(memoryview(large_frame)[: self._large_frame_size_bytes])
-            if (
-                len(large_frame) == INITIAL_LARGE_FRAME_BUFFER_BYTES
-                and len(self._resources.buffer_pool) < MAX_POOLED_BUFFERS
-            ):
-                self._resources.buffer_pool.append(large_frame)
-            self._finish_iteration()
-        elif self.large_frame_received_bytes == len(large_frame):
-            large_frame.extend(bytes(min(len(large_frame), self._large_frame_size_bytes - len(large_frame))))
-
-    def _on_eof(self) -> None:
-        """Process the buffered requests, then close."""
-        self._eof_received = True
-        if self.pending is None and self.recv_buffer:
-            self._process_buffered()
-        else:
-            self._finish_iteration()
+    def _release_large_buffer(self) -> None:
+        """Return the dedicated buffer to the pool, unless it is still being filled or used by a handler."""
+        buffer = self._large_buffer
+        if buffer is not None and self.large_frame is None and not (self.pending and self.pending[-1].handler):
+            self._large_buffer = None
+            self._resources.release_buffer(buffer)
 
     # --- request processing ---
 
-    def _process_single_frame(self, frame: memoryview) -> None:
-        """Process a read that contains exactly one frame, which is typical of a client that does not pipeline.
-
-        This is a faster equivalent of `_process_frames`. The response can bypass the send queue, which must be empty
-        because reading is paused whenever there is unsent data.
-        """
-        try:
-            done, outcome = self._resources.dispatcher.execute(frame, self)
-        except (ProtocolError, CloseConnection) as reason:
-            self._close_on_error(reason)
-            return
-        if not done:
-            self._set_pending(outcome)  # type: ignore[arg-type]
-        elif len(outcome) == 1 and type(outcome[0]) in _BYTES_TYPES:  # type: ignore[arg-type,index]
-            self._send_directly(outcome[0])  # type: ignore[index]
-            return
-        else:
-            self.send_queue.add(outcome)  # type: ignore[arg-type]
-        self._finish_iteration()
-
-    def _send_directly(self, response: bytes | bytearray) -> None:
-        """Write a response straight to the socket and queue any unsent remainder."""
-        try:
-            sent = self._socket.send(response)
-        except (BlockingIOError, InterruptedError):
-            sent = 0
-        except OSError as failure:
-            self._close_on_error(failure)
-            return
-        if sent < len(response):
-            self.send_queue.add((memoryview(response)[sent:],))
-        elif not self._is_stopping:
-            return
-        self._finish_iteration()
-
     def _process_frames(self, buffer: memoryview, end: int) -> None:
-        """Process the frames in buffer[:end] and buffer any that cannot be processed yet."""
+        """Process the frames in buffer[:end] for up to one time slice, and keep the rest in `recv_buffer`."""
+        resources = self._resources
+        time_slice_end_ns = resources.monotonic_ns() + TIME_SLICE_NS
         position = 0
-        remaining_requests = MAX_REQUESTS_PER_ITERATION
-        deadline_ns = 0
-        max_frame_bytes = self._resources.max_frame_bytes
-        while end - position >= SIZE_PREFIX_BYTES and remaining_requests and self._prepare_for_next_request():
-            size = unpack_size(buffer, position)[0]
-            if not 0 <= size <= max_frame_bytes:
-                self._flush()  # send the responses to earlier requests first
-                self._close_on_error(ProtocolError(f"invalid frame size {size}, expected 0 to {max_frame_bytes} bytes"))
-                return
+        while end - position >= SIZE_PREFIX_BYTES and self._can_process(buffer, position + SIZE_PREFIX_BYTES, end):
+            size: int = unpack_size(buffer, position)[0]
             start = position + SIZE_PREFIX_BYTES
+            if not 0 <= size <= resources.max_frame_bytes:
+                self._queue_outcome(
+                    ProtocolError(f"invalid frame size {size}, expected 0 to {resources.max_frame_bytes} bytes")
+                )
+                break
             if start + size > end:
                 if SIZE_PREFIX_BYTES + size > LARGE_FRAME_THRESHOLD_BYTES:
                     self._begin_large_frame(buffer[start:end], size)
                     position = end
                 break
+            if position and resources.monotonic_ns() >= time_slice_end_ns:
+                self._schedule_resume()
+                break
             position = start + size
-            self._process_frame(buffer[start:position])
-            remaining_requests -= 1
-            if not remaining_requests % REQUESTS_PER_CLOCK_CHECK:
-                now_ns = self._resources.dispatcher.monotonic_ns()
-                deadline_ns = deadline_ns or now_ns + MAX_ITERATION_NS
-                if now_ns >= deadline_ns:
-                    remaining_requests = 0
-        if self.closed:
-            return
-        if position < end:
-            self.recv_buffer = bytearray(buffer[position:end])
-            if not remaining_requests:
-                self._resources.loop.call_soon(self._process_buffered)
-                self._finish_iteration()
-                return
-            if self._eof_received and self.pending is None:
-                self.recv_buffer = bytearray()  # discard a partial request that can never complete
+            self._process_frame(buffer[start:position], time_slice_end_ns)
+        if position == end or self.closed:
+            self.recv_buffer = _EMPTY
+        elif buffer is resources.shared_buffer:
+            self.recv_buffer = memoryview(bytearray(buffer[position:end]))
+        else:
+            self.recv_buffer = buffer[position:end]
         self._finish_iteration()
 
-    def _prepare_for_next_request(self) -> bool:
-        """Flush the send queue if it is full, and return True if another request can be processed now."""
-        if self.closed or self.pending is not None or self._is_stopping:
+    def _can_process(self, buffer: memoryview, start: int, end: int) -> bool:
+        """Return whether the request that begins at buffer[start:end] may be processed. Flushes a full send queue."""
+        if self.closed or self._is_stopping or self._unmute_timer is not None:
+            return False
+        pending = self.pending
+        if pending and not (
+            pending[-1].is_pipelined
+            and end - start >= _API_KEY_BYTES
+            and buffer[start] << 8 | buffer[start + 1] == pending[0].context.api_key
+            and len(pending) < MAX_PIPELINED_REQUESTS
+            and sum(request.size_bytes for request in pending) < MAX_PIPELINED_BYTES
+        ):
             return False
         return self.send_queue.size_bytes < MAX_UNSENT_BYTES or self._flush()
 
-    def _begin_large_frame(self, received: memoryview, size: int) -> None:
-        # Use a pooled buffer only if the whole frame fits. An earlier request may still hold memory views of the
-        # buffer, which would prevent resizing it.
-        buffer_pool = self._resources.buffer_pool
-        large_frame = (
-            buffer_pool.pop()
-            if buffer_pool and size <= INITIAL_LARGE_FRAME_BUFFER_BYTES
-            else bytearray(INITIAL_LARGE_FRAME_BUFFER_BYTES)
-        )
-        large_frame[: len(received)] = received
-        self.large_frame = large_frame
-        self.large_frame_received_bytes = len(received)
-        self._large_frame_size_bytes = size
-
-    def _process_frame(self, frame: memoryview) -> None:
-        try:
-            done, outcome = self._resources.dispatcher.execute(frame, self)
-        except (ProtocolError, CloseConnection) as reason:
-            self._flush()
-            self._close_on_error(reason)
+    def _process_frame(self, frame: memoryview, time_slice_end_ns: int) -> None:
+        if self._is_stopping:
             return
-        if done:
-            self.send_queue.add(outcome)  # type: ignore[arg-type]
+        context = self.context
+        if self.pending:
+            context = self.context = replace(context)  # an earlier request still needs its header fields
+        context.owns_frame = self._large_buffer is not None
+        context.time_slice_end_ns = time_slice_end_ns
+        try:
+            result = self._resources.dispatcher.execute(frame, context)
+        except (ProtocolError, CloseConnection) as reason:
+            self._queue_outcome(reason)
+            return
+        if isinstance(result, PendingRequest):
+            result.connection = self
+            result.size_bytes = len(frame)
+            self.pending.append(result)
+            if result.handler is not None:
+                result.waiter = self._resources.tasks.spawn(f"request-{self.id}", result.handler)
         else:
-            self._set_pending(outcome)  # type: ignore[arg-type]
+            if context.throttle_ms:
+                self._mute(context)
+            if result:
+                self._queue_outcome(result)
+        self._release_large_buffer()
 
-    def _set_pending(self, pending: Coroutine[Any, Any, list[Any]] | DelayedRequest) -> None:
-        if not isinstance(pending, Coroutine):
-            self.pending = pending
+    def _queue_outcome(self, outcome: list[Any] | Exception) -> None:
+        """Deliver the current request's response or failure after those of the pending requests."""
+        if not self.pending:
+            self._deliver(outcome)
             return
-        self.pending = self._resources.tasks.spawn(f"request-{self.id}", self._await_response(pending))
+        request = PendingRequest(self.context)
+        request.outcome = outcome
+        if isinstance(outcome, list):
+            request.is_pipelined = True
+            request.size_bytes = sum(len(buffer) for buffer in outcome)
+        self.pending.append(request)
 
-    async def _await_response(self, pending: Coroutine[Any, Any, list[Any]]) -> None:
-        """Await a suspended request and send its response."""
-        try:
-            buffers = await pending
-        except (ProtocolError, CloseConnection) as reason:
-            self.pending = None
-            self._close_on_error(reason)
-            return
-        if not self.muted:
-            self.pending = None
+    def _deliver(self, outcome: list[Any] | Exception) -> None:
+        if isinstance(outcome, list):
+            self.send_queue.add(outcome)
+        else:
+            self._flush()
+            self._close_on_error(outcome)
+
+    def on_request_progress(self, request: PendingRequest) -> None:
+        """Send the responses that are now ready and resume processing, after `request` was delayed or has finished."""
         if self.closed:
-            for buffer in buffers:
-                release_if_region(buffer)
+            request.abandon()
             return
-        self.send_queue.add(buffers)
-        self._resume()
+        if request.context.throttle_ms:
+            self._mute(request.context)
+        self._release_large_buffer()
+        pending = self.pending
+        if isinstance(request.outcome, list):
+            request.is_pipelined = True  # it stays pending only if it is behind a pipelined request
+        while pending and (outcome := pending[0].outcome) is not None:
+            del pending[0]
+            self._deliver(outcome)
+        if pending or self.recv_buffer:
+            # One flush usually completes several pipelined requests, whose responses then share a system call. Buffered
+            # requests get a new time slice, because the one that has just finished may have used up the current one.
+            self._schedule_resume()
+        if not pending:
+            self._finish_iteration()
 
-    def complete_delayed_request(self, buffers: list[Any]) -> None:
-        """Send a delayed request's response buffers and resume processing."""
-        self.pending = None
-        self.send_queue.add(buffers)
-        self._resume()
+    def _schedule_resume(self) -> None:
+        if not self._is_resume_scheduled:
+            self._is_resume_scheduled = True
+            self._resources.loop.call_soon(self._on_scheduled_resume)
 
-    def fail_delayed_request(self, reason: CloseConnection) -> None:
-        """Close the connection because a delayed request failed with `reason`."""
-        self.pending = None
-        self._close_on_error(reason)
+    def _on_scheduled_resume(self) -> None:
+        self._is_resume_scheduled = False
+        self._resume()
 
     def _resume(self) -> None:
         """Process buffered requests, then resume reading."""
-        if self.recv_buffer and not self._is_stopping and self.pending is None:
-            self._process_buffered()
-        else:
-            self._finish_iteration()
-
-    def _process_buffered(self) -> None:
-        buffered = self.recv_buffer
-        if self.closed or not buffered or not self._prepare_for_next_request():
-            return
-        self.recv_buffer = bytearray()
-        self._process_frames(memoryview(buffered), len(buffered))
+        self._process_frames(self.recv_buffer, len(self.recv_buffer))
 
     def _finish_iteration(self) -> None:
         """Flush responses, then close the connection if it is finished, or else pause or resume reading."""
         if self.closed or not self._flush():
             return
-        if self.pending is None:
-            if self._is_stopping or (self._eof_received and not self.recv_buffer):
-                self.close()
-                return
-        elif (
-            self._eof_received and not self.context.continues_after_disconnect and not (self.muted and self.recv_buffer)
-        ):
-            # Close in the next loop iteration, so that the request's task can start first. A task that is cancelled
-            # before it starts does not run its cleanup code.
-            self._resources.loop.call_soon(self.close)
-            return
-        self._set_reading(not self._eof_received and len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
+        if self._is_stopping and not self.pending:
+            self.close()
+        elif not self._eof_received:
+            if not self._is_resume_scheduled:
+                self._set_reading(len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
+        else:
+            self._set_reading(False)
+            has_requests = bool(self.recv_buffer) and (self._is_resume_scheduled or self._unmute_timer is not None)
+            if not has_requests and not (self.pending and self.pending[-1].survives_disconnect):
+                # Close in the next loop iteration, so that a request's task can start first. A task that is cancelled
+                # before it starts does not run its cleanup code.
+                self._resources.loop.call_soon(self.close)
 
     # --- sending ---
 
@@ -537,7 +525,7 @@ class Connection:
         self.close()
 
     def close(self) -> None:
-        """Close immediately, discard unsent data, and cancel the pending request unless it survives disconnects."""
+        """Close immediately, discard unsent data, and cancel the pending requests."""
         if self.closed:
             return
         self.closed = True
@@ -546,10 +534,13 @@ class Connection:
         loop.remove_writer(self._socket)
         self._socket.close()
         self.send_queue.clear()
-        self.large_frame = None
-        self.recv_buffer = bytearray()
-        if self.pending is not None and not self.context.continues_after_disconnect:
-            self.pending.cancel()
+        self.large_frame = self._large_buffer = None
+        self.recv_buffer = _EMPTY
+        for request in self.pending:
+            request.abandon()
+        self.pending.clear()
+        if self._unmute_timer is not None:
+            self._unmute_timer.cancel()
         if self._page_load_task is not None:
             self._page_load_task.cancel()
         self._resources.on_close(self)

@@ -1,13 +1,13 @@
 """Routes and request contexts: the interface between connections and API handlers.
 
-A handler is `async (request, context) -> response | None`. The dispatcher starts it synchronously, and an asyncio task
-is created only if it suspends. Memory views in the request (`records`) point into the receive buffer and are valid only
-until the first suspension, so a handler that needs them longer must copy them first.
+A handler is a function or coroutine function of `(request, context)`. It returns a response, None if the client expects
+no response, or a `DelayedOperation` that supplies the response later. The dispatcher starts a coroutine synchronously
+and creates an asyncio task only if it suspends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
 from struct import Struct
 from typing import Any, Final, NamedTuple
@@ -15,6 +15,10 @@ from typing import Any, Final, NamedTuple
 from odradek.broker.quota.clients import RequestQuotas
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.error_counts import ErrorCollector
+
+TIME_SLICE_NS: Final = 250_000
+"""How long a connection may process requests before the event loop serves the other connections."""
 
 _THROTTLE_TIME: Final = Struct(">i")
 
@@ -23,7 +27,7 @@ _THROTTLE_TIME: Final = Struct(">i")
 class RequestContext:
     """The client, listener and header fields of the current request.
 
-    Each connection reuses one instance, which is safe because it processes one request at a time.
+    A connection reuses one instance for consecutive requests, except that a pipelined request keeps its own.
     """
 
     connection_id: int
@@ -47,6 +51,15 @@ class RequestContext:
     """
     request_quotas: RequestQuotas | None = None
     """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
+    throttle_ms: int = 0
+    """Set together with the response, to mute the connection for this long."""
+    owns_frame: bool = False
+    """Whether views of the frame (`records`) stay valid until the handler returns.
+
+    Otherwise they point into a shared buffer, and the handler must copy them before it suspends.
+    """
+    time_slice_end_ns: int = 0
+    """Monotonic time at which a long-running handler should yield to other connections."""
 
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
         """Store the header fields of the next request and reset the per-request flags.
@@ -62,6 +75,7 @@ class RequestContext:
         self.correlation_id = correlation_id
         self.client_id = client_id
         self.should_close = self.continues_after_disconnect = False
+        self.request_quotas = None
 
 
 class EncodedResponse(NamedTuple):
@@ -84,22 +98,31 @@ class EncodedResponse(NamedTuple):
         return self._replace(body=self.body[:start] + _THROTTLE_TIME.pack(throttle_time_ms) + self.body[end:])
 
 
-Handler = Callable[[Any, RequestContext], Coroutine[Any, Any, Any]]
+Handler = Callable[[Any, RequestContext], Any]
 
 FALLBACK: Final = object()
-"""Returned by `FastPath.serve` to have the request fully decoded and passed to `Route.handler` instead."""
 
 
-class FastPath(NamedTuple):
-    """Handles an API's most common requests without message objects or a coroutine."""
+class RouteCodec:
+    """Converts between bytes and a handler's request and response objects.
 
-    parse: Callable[[memoryview], tuple[Any, ...] | None]
-    """Parses a frame into (version, correlation id, client id, ...), or returns None if it does not qualify."""
-    serve: Callable[[Any, RequestContext], Any]
-    """Serves a parsed request.
-
-    Returns response bytes, a list of response buffers, a normal handler result, a `DelayedOperation`, or FALLBACK.
+    Args:
+        decode: Takes (frame, position of the body, version). Returns the request or raises ProtocolError.
+        encode: Takes (response, version, correlation id). Returns the buffers of the size prefix, header and body.
+        collect_error_codes: Lists a response's error codes for the request metrics.
     """
+
+    __slots__ = ("collect_error_codes", "decode", "encode")
+
+    def __init__(
+        self,
+        decode: Callable[[memoryview, int, int], Any],
+        encode: Callable[[Any, int, int], list[Any]],
+        collect_error_codes: ErrorCollector,
+    ) -> None:
+        self.decode = decode
+        self.encode = encode
+        self.collect_error_codes = collect_error_codes
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,21 +133,23 @@ class Route:
         api_key: The API.
         min_version: Lowest advertised version.
         max_version: Highest advertised version.
-        handler: Handles fully decoded requests.
-        fast_path: Tried before `handler`, if set.
+        handler: Handles decoded requests.
+        codec: A specialised codec, or None for the one declared in `protocol.messages`.
         reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
             Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
             advertised.
         is_quota_exempt: True for inter-broker requests, which are never throttled.
+        is_pipelined: Whether a connection may process further requests of this API while a response is delayed.
     """
 
     api_key: ApiKey
     min_version: int
     max_version: int
     handler: Handler
-    fast_path: FastPath | None = None
+    codec: RouteCodec | None = None
     reject_below_version: int = -1
     is_quota_exempt: bool = False
+    is_pipelined: bool = False
 
     @property
     def min_accepted_version(self) -> int:

@@ -61,8 +61,9 @@ def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counte
     for index, connection in enumerate(tuple(connections)):
         if not index % ITEMS_PER_YIELD:
             yield None
-        if connection.pending is not None and not connection.muted:
-            counts[connection.context.api_key] += 1
+        for request in connection.pending:
+            if request.outcome is None:
+                counts[request.context.api_key] += 1
     yield counts
 
 

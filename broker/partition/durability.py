@@ -41,8 +41,8 @@ class DurabilityListener(Protocol):
     def update_fast_path_flags(self) -> None:
         """Recompute the cached flags that let an append skip the waits in this module."""
 
-    def maybe_increment_high_watermark(self) -> None:
-        """Advance the high watermark past the records whose flush or direct write has completed."""
+    def on_disk_write_completed(self) -> None:
+        """Expose and acknowledge the records whose flush or direct write has completed."""
 
 
 P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
@@ -282,8 +282,7 @@ class PartitionDurability(Generic[P_contra]):
             self._write_barrier.release(log.direct_writes.written_end_offset)
         if log.direct_writes.unwritten_bytes <= MAX_UNWRITTEN_BYTES:
             self.resume_appends()
-        self._partition.update_fast_path_flags()
-        self._partition.maybe_increment_high_watermark()
+        self._partition.on_disk_write_completed()
 
     @property
     def has_append_capacity(self) -> bool:
@@ -312,8 +311,7 @@ class PartitionDurability(Generic[P_contra]):
         barrier = self._flush_barrier
         if barrier is not None and barrier.is_holding:
             barrier.release(offset)
-            self._partition.update_fast_path_flags()
-            self._partition.maybe_increment_high_watermark()
+            self._partition.on_disk_write_completed()
 
     def pause_appends(self) -> None:
         """Apply backpressure, because writeback or direct writes cannot keep up with the appends."""
@@ -346,7 +344,6 @@ class PartitionDurability(Generic[P_contra]):
         self._pause_reasons |= {reason}
         if self._append_queue is None:
             self._append_queue = AppendQueue(self._on_append_queue_empty)
-            self._partition.update_fast_path_flags()
         self._append_queue.is_paused = True
 
     def _resume(self, reason: str) -> None:
@@ -356,7 +353,6 @@ class PartitionDurability(Generic[P_contra]):
 
     def _on_append_queue_empty(self) -> None:
         self._append_queue = None
-        self._partition.update_fast_path_flags()
 
     def fail_waiting_appends(self, reason: Exception) -> None:
         """Fail the appends that await the disk and wake those that are queued."""

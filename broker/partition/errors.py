@@ -47,6 +47,14 @@ class NotEnoughReplicas(PartitionError):
     """The ISR is smaller than min.insync.replicas for an acks=all append."""
 
 
+class NotEnoughReplicasAfterAppend(PartitionError):
+    """The ISR shrank below min.insync.replicas while an acks=all append was waiting."""
+
+
+class ProduceTimeout(PartitionError):
+    """A batch was appended, but did not become durable within the request's timeout."""
+
+
 class PartitionOffline(PartitionError, AlreadyReportedError):
     """The log directory of the partition has failed."""
 

@@ -4,8 +4,8 @@ Invariant: log start offset <= last stable offset <= high watermark <= log end o
 member, the high watermark advances with each append. It does not pass an append that awaits a flush required by the
 topic config, or that is still in memory awaiting a direct I/O write (`preallocate=true`).
 
-`append` never suspends. Unless `can_append_inline` is set, callers must await `durability.wait_for_append_capacity`
-before it and `durability.wait_until_durable` after it.
+`append` never suspends. Producers must await `durability.wait_for_append_capacity` before it, and must not be
+acknowledged until `can_acknowledge` returns True.
 
 In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp, plus a margin for clock error,
 has passed. It is then due. Consumers read only below the delivery watermark, the offset of the first pending batch.
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from odradek.broker.partition.durability import PartitionDurability, PartitionIo
@@ -37,10 +36,7 @@ from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import (
-    UNRESTRICTED_PRODUCE_VERSION,
     ValidatedBatch,
-    has_broker_side_compression,
-    validate,
 )
 from odradek.storage.types import AppendOrigin, TopicPartition
 
@@ -60,19 +56,6 @@ def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log
     Partition.maybeIncrementLeaderHW.
     """
     return log_end_offset if isr == (node_id,) else current
-
-
-def check_min_isr(isr: tuple[int, ...], min_insync_replicas: int, replica_count: int, tp: TopicPartition) -> None:
-    """Raise NotEnoughReplicas if the ISR has fewer than min.insync.replicas members.
-
-    As in Kafka, the required number never exceeds the replica count.
-    """
-    required = min(min_insync_replicas, replica_count)
-    if len(isr) < required:
-        raise NotEnoughReplicas(
-            f"The size of the current ISR Set({', '.join(map(str, isr))}) is insufficient to satisfy the "
-            f"min.isr requirement of {required} for partition {tp}"
-        )
 
 
 class TransactionMarker(NamedTuple):
@@ -116,9 +99,9 @@ class Partition:
         "_node_id",
         "_now_ms",
         "_on_failure",
-        "can_append_inline",
+        "delayed_produces",
         "durability",
-        "has_broker_side_compression",
+        "failure",
         "is_deleted",
         "isr",
         "leader_epoch",
@@ -155,11 +138,11 @@ class Partition:
         self.replica_count = 1
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self.is_deleted = False
-        self.can_append_inline = True  # no waiting is needed before or after an append
-        self.has_broker_side_compression = False  # an append may have to recompress the batch
+        self.failure: Exception | None = None  # why delayed appends will never be acknowledged
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
         self.waiters: set[PartitionWatcher] = set()
+        self.delayed_produces: dict[PartitionWatcher, None] = {}  # an ordered set
         self._attach_log()
 
     def __repr__(self) -> str:
@@ -174,6 +157,11 @@ class Partition:
     def delivery(self) -> DeliveryTracker | None:
         """The scheduled delivery state, or None unless the topic is scheduled and this broker is the leader."""
         return self.log.delivery if self.is_leader and not self.is_deleted and not self.log.is_closed else None
+
+    @property
+    def effective_min_isr(self) -> int:
+        """min.insync.replicas, capped at the replica count as in Kafka."""
+        return min(self.log.config.min_insync_replicas, self.replica_count)
 
     @property
     def topic_id(self) -> bytes:
@@ -197,12 +185,14 @@ class Partition:
         self._is_sole_isr_leader = leader_id == self._node_id and isr == (leader_id,)
         self.update_fast_path_flags()
         self.maybe_increment_high_watermark()
+        self._wake_delayed_produces()
         self._delivery_scheduler.reschedule(self)
 
     def _attach_log(self) -> None:
         """Enable transaction verification (KIP-890) on the log, and connect the log to `durability`."""
         self.log.transactions.require_verification()
         self.durability.attach(self.log)
+        self.failure = None
         self.update_fast_path_flags()
 
     def replace_log(self, log: PartitionLog) -> None:
@@ -238,15 +228,11 @@ class Partition:
             self.wake_waiters()
 
     def update_fast_path_flags(self) -> None:
-        """Recompute the cached flags that let an append skip disk waits, recompression and ISR checks."""
-        config = self.log.config
-        needs_no_disk_wait = not self.durability.appends_may_await_disk
-        self.can_append_inline = needs_no_disk_wait and self.durability.has_append_capacity
-        self.has_broker_side_compression = has_broker_side_compression(config)
+        """Recompute the cached flag that lets an append skip the flush, ISR and scheduled delivery checks."""
         self._append_advances_high_watermark = (
-            needs_no_disk_wait
+            not self.durability.appends_may_await_disk
             and self._is_sole_isr_leader
-            and config.flush_ms == LONG_MAX
+            and self.log.config.flush_ms == LONG_MAX
             and self.log.delivery is None
         )
 
@@ -272,7 +258,6 @@ class Partition:
         *,
         acks: int = ACKS_ALL,
         origin: AppendOrigin = AppendOrigin.CLIENT,
-        request_version: int = UNRESTRICTED_PRODUCE_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
@@ -281,11 +266,10 @@ class Partition:
             records: One encoded record batch.
             acks: The producer's acks. -1 enforces min.insync.replicas for client appends.
             origin: The source of the batch, which determines how it is validated.
-            request_version: The Produce request version.
-            validated: The result of running `plan_validation`, or None to validate inline.
+            validated: The result of `validate`, or None to validate inline.
 
         Returns:
-            The assigned offsets, which must not be acknowledged until `durability.wait_until_durable` returns.
+            The assigned offsets, which must not be acknowledged until `can_acknowledge` returns True.
 
         Raises:
             NotLeader: This broker is not the leader.
@@ -295,16 +279,18 @@ class Partition:
         if self.leader_id != self._node_id:
             raise NotLeader(self.leader_id, self.leader_epoch)
         log = self.log
-        if acks == ACKS_ALL and origin is AppendOrigin.CLIENT and len(self.isr) < self.replica_count:
-            check_min_isr(self.isr, self.log.config.min_insync_replicas, self.replica_count, self.tp)
-        try:
-            result = log.append(
-                records,
-                leader_epoch=self.leader_epoch,
-                origin=origin,
-                request_version=request_version,
-                validated=validated,
+        if (
+            len(self.isr) < self.replica_count
+            and acks == ACKS_ALL
+            and origin is AppendOrigin.CLIENT
+            and len(self.isr) < self.effective_min_isr
+        ):
+            raise NotEnoughReplicas(
+                f"The size of the current ISR Set({', '.join(map(str, self.isr))}) is insufficient to satisfy the "
+                f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
             )
+        try:
+            result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)
         except StorageFailure as failure:
             self._on_failure(failure)  # a single I/O error takes the directory offline
             raise
@@ -320,6 +306,17 @@ class Partition:
                 self.wake_waiters()
         return result
 
+    def can_acknowledge(self, end_offset: int, acks: int) -> bool:
+        """Return whether an append is as durable as the producer and the topic config require.
+
+        Args:
+            end_offset: The offset after the appended batch.
+            acks: -1 waits for the high watermark. 1 waits only for a required flush or direct write.
+        """
+        if acks == ACKS_ALL:
+            return self.log.high_watermark >= end_offset
+        return not self.durability.is_awaiting_disk(end_offset)
+
     def append_marker(self, marker: TransactionMarker) -> AppendResult:
         """Append a transaction marker, which may advance the last stable offset. Blocks and raises like `append`."""
         self.log.transactions.check_marker_epoch(marker.producer_id, marker.producer_epoch, marker.transaction_version)
@@ -331,29 +328,6 @@ class Partition:
             timestamp=self._now_ms(),
         )
         return self.append(batch, origin=AppendOrigin.COORDINATOR)
-
-    def plan_validation(
-        self, records: Buffer, request_version: int, decompressed: Buffer | None = None
-    ) -> Callable[[], ValidatedBatch]:
-        """Prepare the validation of a produced batch for an executor.
-
-        Args:
-            records: One encoded record batch.
-            request_version: The Produce request version.
-            decompressed: The batch's decompressed records, if already available.
-
-        Returns:
-            A callable that shares no mutable state with the partition. Pass its result to `append`.
-        """
-        return partial(
-            validate,
-            records,
-            config=self.log.config,
-            now_ms=self._now_ms(),
-            origin=AppendOrigin.CLIENT,
-            request_version=request_version,
-            decompressed=decompressed,
-        )
 
     def delete_records(self, offset: int) -> None:
         """Advance the log start offset, but not past records that are pending delivery.
@@ -393,9 +367,20 @@ class Partition:
         offset = self.durability.cap_at_pending_flush(offset)
         last_stable_offset = log.last_stable_offset
         if self.leader_id == self._node_id and log.advance_high_watermark(offset):
+            self._wake_delayed_produces()
             delivery = log.delivery
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
+
+    def on_disk_write_completed(self) -> None:
+        """Expose and acknowledge the records whose flush or direct write has completed."""
+        self.update_fast_path_flags()
+        self.maybe_increment_high_watermark()
+        self._wake_delayed_produces()  # acks=1 does not depend on the high watermark
+
+    def _wake_delayed_produces(self) -> None:
+        for operation in self.delayed_produces:
+            operation.wake(self)
 
     def fail_log_dir(self, failure: StorageFailure) -> None:
         """Take the log directory offline.
@@ -411,7 +396,9 @@ class Partition:
         Args:
             reason: The exception to raise in appends that are waiting for the disk.
         """
+        self.failure = reason
         self.durability.fail_waiting_appends(reason)
+        self._wake_delayed_produces()
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 

@@ -77,7 +77,7 @@ class PurgatoryEntry:
 class DelayedOperation(PurgatoryEntry):
     """A waiting request that completes through callbacks and needs no task."""
 
-    __slots__ = ()
+    __slots__ = ("_on_error", "_on_response")
 
     def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
         """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
@@ -85,14 +85,25 @@ class DelayedOperation(PurgatoryEntry):
         No callback runs before this method returns.
 
         Args:
-            on_response: Receives a handler result or the encoded response buffers.
+            on_response: Receives the response.
             on_error: Receives the exception if the operation fails.
         """
-        raise NotImplementedError
+        self._on_response = on_response
+        self._on_error = on_error
+
+    def complete(self, response: Any) -> None:
+        """Leave the purgatory and deliver the response."""
+        self._purgatory.remove(self)
+        self._on_response(response)
+
+    def fail(self, error: Exception) -> None:
+        """Cancel the operation and report an unexpected error, which closes the connection."""
+        self.cancel()
+        self._on_error(error)
 
     def cancel(self) -> None:
-        """Abandon the operation without invoking a callback."""
-        raise NotImplementedError
+        """Abandon the operation without invoking a callback. Subclasses also stop watching their partitions."""
+        self._purgatory.remove(self)
 
 
 class AwaitableOperation(PurgatoryEntry):

@@ -202,6 +202,7 @@ class RequestQuotas:
     __slots__ = (
         "_busy_ns",
         "_client_id",
+        "_is_waiting",
         "_mutation_quota",
         "_quotas",
         "_request_bytes",
@@ -219,6 +220,7 @@ class RequestQuotas:
         self._client_id = client_id
         self._request_bytes = request_bytes
         self._busy_ns = 0
+        self._is_waiting = False
         self._running_since_ns = started_ns
         self._mutation_quota: ControllerMutationQuota | None = None
         self._throttle_ms = 0
@@ -308,6 +310,16 @@ class RequestQuotas:
 
     # --- called by the dispatcher ---
 
+    @property
+    def is_throttled(self) -> bool:
+        """Whether the usage recorded so far exceeds a quota."""
+        return self._throttle_ms > 0
+
+    def pause_timer(self) -> None:
+        """Stop counting request time, because the request has started to wait."""
+        self._busy_ns += self._quotas.monotonic_ns() - self._running_since_ns
+        self._is_waiting = True
+
     def record_and_get_throttle_ms(self) -> int:
         """Record the request time and return the final throttle time in milliseconds, or 0."""
         now_ms = self._quotas.now_ms()
@@ -336,7 +348,6 @@ class RequestQuotas:
         Args:
             coro: The handler's coroutine, which must not have been started.
         """
-        monotonic_ns = self._quotas.monotonic_ns
         resume: Callable[[Any], Any] = coro.send
         value: Any = None
         while True:
@@ -344,14 +355,15 @@ class RequestQuotas:
                 awaited = resume(value)
             except StopIteration as stop:
                 return stop.value
-            self._busy_ns += monotonic_ns() - self._running_since_ns
+            self.pause_timer()
             try:
                 value = yield awaited
                 resume = coro.send
             except BaseException as failure:
                 value = failure
                 resume = coro.throw
-            self._running_since_ns = monotonic_ns()
+            self._running_since_ns = self._quotas.monotonic_ns()
+            self._is_waiting = False
 
     def _record_request_time(self, now_ms: int) -> None:
         if self._skip_request_time:
@@ -362,7 +374,8 @@ class RequestQuotas:
         if sensor is None:
             return
         now_ns = quotas.monotonic_ns()
-        sensor.stat.record((self._busy_ns + now_ns - self._running_since_ns) / NS_PER_PERCENT, now_ms)
+        running_ns = 0 if self._is_waiting else now_ns - self._running_since_ns
+        sensor.stat.record((self._busy_ns + running_ns) / NS_PER_PERCENT, now_ms)
         self._running_since_ns = now_ns
         self._request_time_sensor = sensor
         self._update_throttle(min(sensor.stat.throttle_ms(sensor.limit, now_ms), quotas.windows.size_ms), sensor)

@@ -61,7 +61,9 @@ def build_routes(
     subscriptions = ClientMetricsManager(now_ms, runtime.rng.random_bytes, network.client_metrics.remove)
     fetch = FetchApi(partitions, image, network.fetch_sessions, LeaderHints(image), config.fetch_max_bytes)
     handlers = (
-        ProduceApi(partitions, image, LeaderHints(image), executors, coordinators.verifier, INTERNAL_TOPICS),
+        ProduceApi(
+            partitions, image, LeaderHints(image), executors, coordinators.verifier, INTERNAL_TOPICS, runtime.clock
+        ),
         fetch,
         ListOffsetsApi(partitions, executors),
         DeleteRecordsApi(partitions, maintenance.checkpoints.checkpoint_log_start_offsets),

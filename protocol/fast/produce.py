@@ -1,261 +1,200 @@
-"""Fast path codec for common Produce requests and successful responses.
+"""Specialised codec for Produce. It accepts and produces the same bytes as `protocol/messages/produce.py`.
 
-No message objects are created, and records are memoryviews of the request frame. Each topic header (the encoded topic
-name or ID and the partition count) is copied verbatim from the request to the response.
-
-A request is left to the general codec (`protocol/codec/serde.py`) if it has a transactional ID, tagged fields, nulls,
-records shorter than a batch header, or malformed data. In flexible versions, so is a request with more than 126 topics
-or with a topic name of more than 126 bytes.
-
-The layouts in `protocol/messages/produce.py` are duplicated here for speed. Property tests check that the two agree.
+The response lists the same topics and partitions as the request, so one structure holds both: the decoder fills in the
+request fields, and the handler fills in the results. A response with errors is encoded by the declared codec.
 """
 
-from collections.abc import Sequence
+from __future__ import annotations
+
 from struct import Struct
-from struct import error as StructError
-from typing import Final
+from typing import Any, Final
 
-from odradek.protocol.codec.primitives import MAX_ARRAY_LENGTH
-from odradek.protocol.headers import SIZE_PREFIX_BYTES
-from odradek.protocol.messages.produce import ProduceRequest, ProduceResponse
-from odradek.protocol.records.batch import HEADER_SIZE
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.fast.buffers import UUID_SIZE, Reader
+from odradek.protocol.headers import encode_response_frame
+from odradek.protocol.messages.produce import (
+    NodeEndpoint,
+    PartitionProduceResponse,
+    ProduceRequest,
+    ProduceResponse,
+    TopicProduceResponse,
+)
+from odradek.protocol.records.varint import encode_uvarint
 
-MIN_VERSION: Final = ProduceRequest.MIN_VERSION
-MAX_VERSION: Final = ProduceRequest.MAX_VERSION
-FLEXIBLE_SINCE: Final = ProduceRequest.FLEXIBLE_SINCE
-assert ProduceResponse.FLEXIBLE_SINCE == FLEXIBLE_SINCE, "responses reuse bytes from the request"
-TOPIC_IDS_SINCE: Final = 13
-_LOG_START_SINCE: Final = 5
+_FLEXIBLE_SINCE: Final = ProduceRequest.FLEXIBLE_SINCE
+_LOG_START_OFFSET_SINCE: Final = 5
 _RECORD_ERRORS_SINCE: Final = 8
+_TOPIC_IDS_SINCE: Final = 13
 
-_TOPIC_ID_SIZE: Final = 16
-_NO_TOPIC_ID: Final = bytes(_TOPIC_ID_SIZE)
-_CONTINUATION_BIT: Final = 0x80
-"""Set in every varint byte except the last."""
-_VALUE_MASK: Final = 0x7F
-_NULL_LENGTH: Final = -1
-
-_REQUEST_HEADER: Final = Struct(">iih")
-"""API key and version as one int32, correlation ID, length of the client ID."""
-_FLEXIBLE_REQUEST_PREFIX: Final = Struct(">hhiB")
-"""The fields after the client ID in flexible versions.
-
-The first int16 covers two bytes: the header's tag count and the transactional ID length. It is 0 if there are no tags
-and the ID is null. It is followed by acks, the timeout and the topic count + 1.
-"""
-_FLEXIBLE_PARTITION: Final = Struct(">BiBBBB")
-"""The last byte of the previous field, the partition index, and up to four bytes of the records length varint."""
-_TOPIC_TRAILER: Final = Struct(">HB")
-"""Three bytes: the last partition's tag count, the topic's tag count and the byte after the topic.
-
-The two tag counts are read as one uint16. After the last topic, the third byte is the request's tag count.
-"""
-_REQUEST_PREFIX: Final = Struct(">hhii")
-"""Transactional ID length, acks, timeout and topic count in non-flexible versions."""
-_TOPIC_NAME_LENGTH: Final = Struct(">h")
-_PARTITION_COUNT: Final = Struct(">i")
-_PARTITION: Final = Struct(">ii")
-
-_FLEXIBLE_RESPONSE_PREFIX: Final = Struct(">iiBB")
-_FLEXIBLE_RESPONSE_PREFIX_SIZE: Final = _FLEXIBLE_RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES
-_RESPONSE_PREFIX: Final = Struct(">iii")
-_RESPONSE_PARTITION_V9: Final = Struct(">ihqqqB2x")
-"""Index, error code, base offset, append time, log start offset; no record errors, no message, no tags."""
-_RESPONSE_PARTITION_V5: Final = Struct(">ihqqq")
-_RESPONSE_PARTITION_V3: Final = Struct(">ihqq")
-_NO_RECORD_ERRORS: Final = Struct(">ih").pack(0, _NULL_LENGTH)
-_NO_TAGS: Final = bytes(1)
-_NOT_THROTTLED: Final = bytes(4)
-_FLEXIBLE_RESPONSE_SUFFIX: Final = _NOT_THROTTLED + _NO_TAGS
+_pack_int16: Final = Struct(">h").pack
+_pack_int32: Final = Struct(">i").pack
+_pack_size_and_correlation_id: Final = Struct(">ii").pack
+_pack_partition: Final = Struct(">i2xqqq").pack
+"""Index, error code 0, base offset, log append time and log start offset."""
+_NO_RECORD_ERRORS: Final = b"\x00\x00\x00\x00\xff\xff"
+"""An empty record_errors array and a null error_message."""
+_FLEXIBLE_NO_RECORD_ERRORS: Final = b"\x01\x00\x00"
+"""The same in a flexible version, followed by no tagged fields."""
 
 
-PartitionRecordViews = list[tuple[int, memoryview]]
-"""(partition index, records) pairs. The records are views of the frame."""
+class ProduceTopic:
+    """A topic of a Produce request, identified by `name` or, since v13, by `topic_id`."""
 
-FastProduceTopic = tuple[str, bytes, bytes, PartitionRecordViews]
-"""(name, topic ID, encoded topic header, partitions).
+    __slots__ = ("batches", "name", "topic_id")
 
-Either the name or the ID is set, depending on the version. A NamedTuple would double the decoding cost.
-"""
-
-FastProduceResult = tuple[int, int, int, int, bool]
-"""(base offset, last offset, log append time, log start offset, is duplicate)."""
-
-FastProduceRequest = tuple[int, int, str, int, list[FastProduceTopic]]
-"""(version, correlation ID, client ID, acks, topics)."""
+    def __init__(self, name: str, topic_id: bytes | None) -> None:
+        self.name = name
+        self.topic_id = topic_id
+        self.batches: list[ProduceBatch] = []
 
 
-def decode_produce_request(frame: memoryview) -> FastProduceRequest | None:
-    """Decode a Produce request, including its header.
+class ProduceBatch:
+    """The records for one partition, and the result of appending them.
+
+    Attributes:
+        topic_name: The topic's name, or "" if the request has only its id.
+        topic_id: The topic's id, or None before v13.
+        index: Partition index.
+        records: A view of the request frame, or None if the field is null or has been processed.
+        error: The partition's response if it failed. The other result fields are then ignored.
+    """
+
+    __slots__ = (
+        "base_offset",
+        "error",
+        "index",
+        "log_append_time_ms",
+        "log_start_offset",
+        "records",
+        "topic_id",
+        "topic_name",
+    )
+
+    def __init__(self, topic: ProduceTopic, index: int, records: memoryview | None) -> None:
+        self.topic_name = topic.name
+        self.topic_id = topic.topic_id
+        self.index = index
+        self.records = records
+        self.base_offset = -1
+        self.log_append_time_ms = -1
+        self.log_start_offset = -1
+        self.error: PartitionProduceResponse | None = None
+
+
+class ProduceCall:
+    """A Produce request and its response. `batches` lists the batches of all `topics` in request order."""
+
+    __slots__ = ("acks", "batches", "node_endpoints", "throttle_time_ms", "timeout_ms", "topics", "transactional_id")
+
+    def __init__(self, transactional_id: str | None, acks: int, timeout_ms: int) -> None:
+        self.transactional_id = transactional_id
+        self.acks = acks
+        self.timeout_ms = timeout_ms
+        self.topics: list[ProduceTopic] = []
+        self.batches: list[ProduceBatch] = []
+        self.throttle_time_ms = 0
+        self.node_endpoints: list[NodeEndpoint] = []
+
+    def errors(self) -> list[PartitionProduceResponse]:
+        """Return the responses of the partitions that failed."""
+        return [batch.error for batch in self.batches if batch.error is not None]
+
+
+def decode_produce_request(frame: memoryview, position: int, version: int) -> ProduceCall:
+    """Decode the body of a Produce request, ignoring any trailing bytes.
 
     Args:
         frame: The request without its size prefix.
+        position: Position of the body.
+        version: API version.
 
     Returns:
-        The request, or None if the caller must fall back to the general codec.
+        The request, whose records are views of `frame`.
+
+    Raises:
+        ProtocolError: The request is malformed.
     """
-    try:
-        version, correlation_id, client_id_length = _REQUEST_HEADER.unpack_from(
-            frame
-        )  # the Produce API key is 0, so key and version read as one int32 equal the version
-        if not MIN_VERSION <= version <= MAX_VERSION:
-            return None
-        position = _REQUEST_HEADER.size + client_id_length if client_id_length > 0 else _REQUEST_HEADER.size
-        client_id = str(frame[_REQUEST_HEADER.size : position], "utf-8")
-        if version >= FLEXIBLE_SINCE:
-            acks, topics = _read_flexible(frame, position, version >= TOPIC_IDS_SINCE)
+    reader = Reader(frame, position, version >= _FLEXIBLE_SINCE)
+    call = ProduceCall(reader.nullable_string(), reader.int16(), reader.int32())
+    for _ in range(reader.array_length()):
+        if version >= _TOPIC_IDS_SINCE:
+            topic = ProduceTopic("", reader.raw(UUID_SIZE))
         else:
-            acks, topics = _read_non_flexible(frame, position)
-    except (IndexError, StructError, UnicodeDecodeError):
-        return None
-    return (version, correlation_id, client_id, acks, topics) if topics else None
+            topic = ProduceTopic(reader.string(), None)
+        for _ in range(reader.array_length()):
+            topic.batches.append(ProduceBatch(topic, reader.int32(), reader.records()))
+            reader.skip_tags()
+        reader.skip_tags()
+        call.topics.append(topic)
+        call.batches.extend(topic.batches)
+    reader.skip_tags()
+    return call
 
 
-def _read_flexible(frame: memoryview, position: int, has_topic_ids: bool) -> tuple[int, list[FastProduceTopic]]:
-    """Read acks and topics, starting after the client ID. Return no topics if the general codec is needed."""
-    tags_and_txn_id, acks, _, topics_left_plus_one = _FLEXIBLE_REQUEST_PREFIX.unpack_from(frame, position)
-    position += _FLEXIBLE_REQUEST_PREFIX.size
-    topics: list[FastProduceTopic] = []
-    name, topic_id = "", _NO_TOPIC_ID
-    if tags_and_txn_id or topics_left_plus_one >= _CONTINUATION_BIT:
-        return 0, topics
-    while topics_left_plus_one > 1:
-        size = _TOPIC_ID_SIZE if has_topic_ids else frame[position]
-        if not size or size >= _CONTINUATION_BIT:
-            return 0, []
-        start = position
-        position += size + 1
-        topic_header = frame[start:position].tobytes()
-        partition_count_plus_one = expected_previous_byte = topic_header[size]
-        if partition_count_plus_one >= _CONTINUATION_BIT:
-            expected_previous_byte = frame[position]
-            if expected_previous_byte >= _CONTINUATION_BIT:
-                return 0, []
-            partition_count_plus_one = partition_count_plus_one & _VALUE_MASK | expected_previous_byte << 7
-            position += 1
-            topic_header += bytes((expected_previous_byte,))
-        if has_topic_ids:
-            topic_id = topic_header[:_TOPIC_ID_SIZE]
-        else:
-            name = topic_header[1:size].decode()
-        partitions: PartitionRecordViews = []
-        for _ in range(partition_count_plus_one - 1):
-            # To save a call, this read starts one byte early and so includes the previous partition's tag count, which
-            # must be 0. For the first partition, that byte is the last byte of the partition count.
-            previous_byte, index, size, size_byte_2, size_byte_3, size_byte_4 = _FLEXIBLE_PARTITION.unpack_from(
-                frame, position - 1
-            )
-            position += 5
-            if size >= _CONTINUATION_BIT:
-                size = size & _VALUE_MASK | size_byte_2 << 7
-                position += 1
-                if size_byte_2 >= _CONTINUATION_BIT:
-                    size = size & 0x3FFF | size_byte_3 << 14
-                    position += 1
-                    if size_byte_3 >= _CONTINUATION_BIT:
-                        size = size & 0x1FFFFF | size_byte_4 << 21 if size_byte_4 < _CONTINUATION_BIT else 0
-                        position += 1
-            if previous_byte != expected_previous_byte or size <= HEADER_SIZE:
-                return 0, []
-            expected_previous_byte = 0
-            records_end = position + size - 1  # a compact length is the size plus one
-            partitions.append((index, frame[position:records_end]))
-            position = records_end + 1
-        tag_counts, byte_after_topic = _TOPIC_TRAILER.unpack_from(frame, position - 1)
-        topics_left_plus_one -= 1
-        if tag_counts or not partitions or (topics_left_plus_one == 1 and byte_after_topic):
-            return 0, []
-        topics.append((name, topic_id, topic_header, partitions))
-        position += 1
-    return acks, topics
-
-
-def _read_non_flexible(frame: memoryview, position: int) -> tuple[int, list[FastProduceTopic]]:
-    """Read acks and topics in a non-flexible version. Return no topics if the general codec is needed."""
-    transactional_id_length, acks, _, topic_count = _REQUEST_PREFIX.unpack_from(frame, position)
-    position += _REQUEST_PREFIX.size
-    if transactional_id_length != _NULL_LENGTH or topic_count > MAX_ARRAY_LENGTH:
-        return 0, []
-    end = len(frame)
-    topics: list[FastProduceTopic] = []
-    for _ in range(topic_count):
-        start = position
-        position += _TOPIC_NAME_LENGTH.size + _TOPIC_NAME_LENGTH.unpack_from(frame, position)[0]
-        if position < start + _TOPIC_NAME_LENGTH.size:
-            return 0, []
-        partition_count = _PARTITION_COUNT.unpack_from(frame, position)[0]
-        position += _PARTITION_COUNT.size
-        topic_header = frame[start:position].tobytes()
-        partitions: PartitionRecordViews = []
-        for _ in range(partition_count if partition_count <= MAX_ARRAY_LENGTH else 0):
-            index, size = _PARTITION.unpack_from(frame, position)
-            position += _PARTITION.size
-            records_end = position + size
-            if size < HEADER_SIZE or records_end > end:
-                return 0, []
-            partitions.append((index, frame[position:records_end]))
-            position = records_end
-        if not partitions:
-            return 0, []
-        topics.append(
-            (
-                topic_header[_TOPIC_NAME_LENGTH.size : -_PARTITION_COUNT.size].decode(),
-                _NO_TOPIC_ID,
-                topic_header,
-                partitions,
-            )
-        )
-    return acks, topics
-
-
-def encode_produce_response(
-    version: int, correlation_id: int, topics: list[FastProduceTopic], results: Sequence[FastProduceResult]
-) -> bytes:
-    """Encode a successful Produce response, including the size prefix and header.
+def encode_produce_response(call: ProduceCall, version: int, correlation_id: int) -> list[Any]:
+    """Encode a Produce response.
 
     Args:
-        version: Produce API version.
+        call: The request, with its results filled in.
+        version: API version.
         correlation_id: ID from the request header.
-        topics: Topics returned by decode_produce_request.
-        results: One append result per partition, in request order.
+
+    Returns:
+        The response's buffers, including the size prefix and header.
     """
-    if version < FLEXIBLE_SINCE:
-        return _encode_non_flexible(version, correlation_id, topics, results)
-    parts: list[bytes] = []
-    result_index = 0
-    for _, _, topic_header, partitions in topics:
-        parts.append(topic_header)
-        for index, _ in partitions:
-            base_offset, _, log_append_time_ms, log_start_offset, _ = results[result_index]
-            parts.append(_RESPONSE_PARTITION_V9.pack(index, 0, base_offset, log_append_time_ms, log_start_offset, 1))
-            result_index += 1
-        parts.append(_NO_TAGS)
-    parts.append(_FLEXIBLE_RESPONSE_SUFFIX)
+    is_flexible = version >= _FLEXIBLE_SINCE
+    no_tags = b"\x00" if is_flexible else b""
+    parts = [no_tags, _encode_array_length(len(call.topics), is_flexible)]
+    for topic in call.topics:
+        if topic.topic_id is not None:
+            parts.append(topic.topic_id)
+        else:
+            name = topic.name.encode()
+            parts.append(encode_uvarint(len(name) + 1) if is_flexible else _pack_int16(len(name)))
+            parts.append(name)
+        parts.append(_encode_array_length(len(topic.batches), is_flexible))
+        for batch in topic.batches:
+            if batch.error is not None:
+                return encode_response_frame(_to_message(call), ApiKey.PRODUCE, version, correlation_id)
+            fields = _pack_partition(batch.index, batch.base_offset, batch.log_append_time_ms, batch.log_start_offset)
+            parts.append(fields if version >= _LOG_START_OFFSET_SINCE else fields[:-8])
+            if version >= _RECORD_ERRORS_SINCE:
+                parts.append(_FLEXIBLE_NO_RECORD_ERRORS if is_flexible else _NO_RECORD_ERRORS)
+        parts.append(no_tags)
+    parts.append(_pack_int32(call.throttle_time_ms))
+    parts.append(no_tags)
     body = b"".join(parts)
-    return (
-        _FLEXIBLE_RESPONSE_PREFIX.pack(len(body) + _FLEXIBLE_RESPONSE_PREFIX_SIZE, correlation_id, 0, len(topics) + 1)
-        + body
-    )
+    return [_pack_size_and_correlation_id(4 + len(body), correlation_id) + body]
 
 
-def _encode_non_flexible(
-    version: int, correlation_id: int, topics: list[FastProduceTopic], results: Sequence[FastProduceResult]
-) -> bytes:
-    parts: list[bytes] = []
-    result_index = 0
-    for _, _, topic_header, partitions in topics:
-        parts.append(topic_header)
-        for index, _ in partitions:
-            base_offset, _, log_append_time_ms, log_start_offset, _ = results[result_index]
-            if version < _LOG_START_SINCE:
-                parts.append(_RESPONSE_PARTITION_V3.pack(index, 0, base_offset, log_append_time_ms))
-            else:
-                parts.append(_RESPONSE_PARTITION_V5.pack(index, 0, base_offset, log_append_time_ms, log_start_offset))
-                if version >= _RECORD_ERRORS_SINCE:
-                    parts.append(_NO_RECORD_ERRORS)
-            result_index += 1
-    parts.append(_NOT_THROTTLED)
-    body = b"".join(parts)
-    return (
-        _RESPONSE_PREFIX.pack(len(body) + _RESPONSE_PREFIX.size - SIZE_PREFIX_BYTES, correlation_id, len(topics)) + body
+def collect_produce_error_codes(call: ProduceCall, codes: list[int]) -> None:
+    """Append the error code of each failed partition of `call` to `codes`."""
+    for error in call.errors():
+        codes.append(error.error_code)
+
+
+def _encode_array_length(length: int, is_flexible: bool) -> bytes:
+    return encode_uvarint(length + 1) if is_flexible else _pack_int32(length)
+
+
+def _to_message(call: ProduceCall) -> ProduceResponse:
+    responses = [
+        TopicProduceResponse(
+            name=topic.name,
+            topic_id=topic.topic_id or bytes(UUID_SIZE),
+            partition_responses=[
+                batch.error
+                or PartitionProduceResponse(
+                    index=batch.index,
+                    base_offset=batch.base_offset,
+                    log_append_time_ms=batch.log_append_time_ms,
+                    log_start_offset=batch.log_start_offset,
+                )
+                for batch in topic.batches
+            ],
+        )
+        for topic in call.topics
+    ]
+    return ProduceResponse(
+        responses=responses, throttle_time_ms=call.throttle_time_ms, node_endpoints=call.node_endpoints
     )

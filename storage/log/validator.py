@@ -82,6 +82,10 @@ _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATI
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
+class InlineLimitExceeded(Exception):
+    """The batch must be validated in an executor."""
+
+
 class ValidatedBatch(NamedTuple):
     """A valid batch and its header as it will be stored, except for base offset and leader epoch."""
 
@@ -107,6 +111,7 @@ def validate(
     origin: AppendOrigin = _CLIENT,
     request_version: int = UNRESTRICTED_PRODUCE_VERSION,
     decompressed: Buffer | None = None,
+    inline: bool = False,
 ) -> ValidatedBatch:
     """Validate one batch for a leader append. CPU-bound. On error the buffer is unchanged.
 
@@ -118,6 +123,7 @@ def validate(
         origin: Source of the batch, which determines the checks.
         request_version: Produce request version.
         decompressed: The decompressed records, if the caller already has them.
+        inline: Whether the caller is the event loop.
 
     Returns:
         The final header, and a new buffer if the batch was copied or recompressed.
@@ -151,6 +157,8 @@ def validate(
     if magic != MAGIC_V2 or length + LOG_OVERHEAD != size:
         _reject_framing(magic, length, size)
     codec = attributes & CODEC_MASK
+    if inline and (codec or has_broker_side_compression(config)):
+        raise InlineLimitExceeded
     if codec >= _ZSTD:
         _check_codec(codec, request_version)
     is_client = origin is _CLIENT

@@ -14,6 +14,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
+from tests.support.handlers import call_handler
 from tests.support.partition_host import NOW_MS, PartitionHost, request_context
 from tests.support.transaction_verifier import ScriptedVerifier
 
@@ -63,6 +64,7 @@ class GatedProduceHarness:
             self.executors,
             ScriptedVerifier(self.host.manager),
             frozenset(),
+            self.host.clock,
         )
 
     def send(
@@ -75,7 +77,7 @@ class GatedProduceHarness:
     async def _send(self, topics: tuple[str, ...], batch: bytes, acks: int) -> list[tuple[int, int]]:
         request = ProduceRequest(
             acks=acks,
-            timeout_ms=100,
+            timeout_ms=60_000,
             transactional_id=None,
             topic_data=[
                 TopicProduceData(
@@ -84,7 +86,7 @@ class GatedProduceHarness:
                 for name in topics
             ],
         )
-        response: Any = await self.api.produce(request, request_context(ApiKey.PRODUCE, 9))
+        response: Any = await call_handler(self.api, request, request_context(ApiKey.PRODUCE, 9))
         if response is None:
             return []
         return [

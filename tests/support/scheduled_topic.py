@@ -19,6 +19,7 @@ from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOff
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import FileSystem
+from tests.support.handlers import call_handler
 from tests.support.partition_host import PartitionHost, request_context
 from tests.support.transaction_verifier import ScriptedVerifier
 
@@ -39,7 +40,13 @@ class ScheduledTopicHarness:
         manager = self.host.manager
         verifier = ScriptedVerifier(manager)
         self._produce = ProduceApi(
-            manager, self.host.image, LeaderHints(self.host.image), self.executors, verifier, frozenset()
+            manager,
+            self.host.image,
+            LeaderHints(self.host.image),
+            self.executors,
+            verifier,
+            frozenset(),
+            self.host.clock,
         )
         self._offsets = ListOffsetsApi(manager, self.executors)
         self._deletions = DeleteRecordsApi(manager, self._skip_checkpoint)
@@ -83,7 +90,7 @@ class ScheduledTopicHarness:
         request = ProduceRequest(
             acks=acks, timeout_ms=1000, topic_data=[TopicProduceData(name=TOPIC, partition_data=[data])]
         )
-        response = await self._produce.produce(request, request_context(ApiKey.PRODUCE, 12))
+        response = await call_handler(self._produce, request, request_context(ApiKey.PRODUCE, 12))
         assert response is not None
         partition_response = response.responses[0].partition_responses[0]
         self.message = partition_response.error_message

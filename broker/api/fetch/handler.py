@@ -29,12 +29,11 @@ from odradek.broker.api.fetch.fast_path import (
     MIN_FETCH_VERSION,
     FetchFastPath,
     ParsedFetch,
-    parse_fast_fetch,
 )
 from odradek.broker.api.fetch.sessions import CachedPartition, FetchContext, FetchPartitionKey, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import FastPath, RequestContext, Route
+from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.errors import InconsistentTopicIdRequested, UnknownPartition, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
@@ -108,7 +107,6 @@ class FetchApi:
                 MIN_FETCH_VERSION,
                 MAX_FETCH_VERSION,
                 self.fetch,
-                FastPath(parse_fast_fetch, self.fetch_fast_path),
             ),
         )
 

@@ -1,0 +1,100 @@
+"""Produce responses that wait for their batches to become durable. See Kafka's DelayedProduce."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from odradek.broker.partition.errors import NotEnoughReplicasAfterAppend, NotLeader, ProduceTimeout
+from odradek.broker.partition.partition import ACKS_ALL, Partition
+from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
+from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
+
+DEFAULT_TIMEOUT_MS = 30_000
+"""Used for acks=1, for which Kafka ignores the request's timeout, and if that timeout is not positive."""
+
+
+class PendingAppends:
+    """A request's unacknowledged batches on one partition, and the offset after the last of them."""
+
+    __slots__ = ("batches", "end_offset")
+
+    def __init__(self) -> None:
+        self.batches: list[ProduceBatch] = []
+        self.end_offset = 0
+
+
+class DelayedProduce(DelayedOperation):
+    """Completes when every partition can acknowledge its batches or has failed, or when the request times out.
+
+    Args:
+        purgatory: The purgatory that the operation adds itself to.
+        call: The request, whose batches have all been appended or rejected.
+        pending: The appends to wait for.
+        set_error: Records a batch's failure in the response.
+    """
+
+    __slots__ = ("_call", "_pending", "_set_error")
+
+    def __init__(
+        self,
+        purgatory: Purgatory,
+        call: ProduceCall,
+        pending: dict[Partition, PendingAppends],
+        set_error: Callable[[ProduceBatch, Exception], None],
+    ) -> None:
+        super().__init__(purgatory)
+        self._call = call
+        self._pending = pending
+        self._set_error = set_error
+        purgatory.add(self, call.timeout_ms if call.acks == ACKS_ALL and call.timeout_ms > 0 else DEFAULT_TIMEOUT_MS)
+        for partition in pending:
+            partition.delayed_produces[self] = None
+            if self._is_decided(partition):  # the handler may have suspended since the append
+                self.wake(partition)
+
+    def try_complete(self, changed: set[Any]) -> None:
+        """Record the result of each changed partition that has one, and respond if no other remains."""
+        for partition in changed:
+            if partition in self._pending and self._is_decided(partition):
+                self._finish_partition(partition)
+        if not self._pending:
+            self.complete(self._call)
+
+    def expire(self) -> None:
+        """Respond with REQUEST_TIMED_OUT for the undecided partitions. Their batches stay in the log."""
+        for partition in list(self._pending):
+            self._finish_partition(partition)
+        self.complete(self._call)
+
+    def cancel(self) -> None:
+        """Stop waiting without responding."""
+        super().cancel()
+        for partition in self._pending:
+            partition.delayed_produces.pop(self, None)
+
+    def _is_decided(self, partition: Partition) -> bool:
+        return (
+            partition.failure is not None
+            or not partition.is_leader
+            or partition.can_acknowledge(self._pending[partition].end_offset, self._call.acks)
+        )
+
+    def _finish_partition(self, partition: Partition) -> None:
+        appends = self._pending.pop(partition)
+        del partition.delayed_produces[self]
+        failure = self._find_failure(partition, appends.end_offset)
+        if failure is not None:
+            for batch in appends.batches:
+                self._set_error(batch, failure)
+
+    def _find_failure(self, partition: Partition, end_offset: int) -> Exception | None:
+        if partition.failure is not None:  # checked first: an fsync that succeeds after a failed one proves nothing
+            return partition.failure
+        if not partition.is_leader:
+            return NotLeader(partition.leader_id, partition.leader_epoch)
+        if not partition.can_acknowledge(end_offset, self._call.acks):
+            return ProduceTimeout(f"The append to {partition.tp} did not become durable within the request timeout.")
+        if self._call.acks == ACKS_ALL and len(partition.isr) < partition.effective_min_isr:
+            return NotEnoughReplicasAfterAppend(f"The ISR of {partition.tp} is now smaller than min.insync.replicas.")
+        return None

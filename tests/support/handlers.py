@@ -1,0 +1,37 @@
+"""Calls an API handler with declared message objects, whichever codec its route uses."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import Any
+
+from odradek.broker.api.dispatcher import load_declared_codec
+from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
+from odradek.protocol.messages import RESPONSES
+
+
+async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
+    """Encode `request`, pass it to its route in `api`, and return the decoded response or None."""
+    api_key, version = request.API_KEY, context.api_version
+    route = next(route for route in api.routes() if route.api_key == api_key)
+    codec = route.codec or load_declared_codec(api_key)
+    result = route.handler(codec.decode(memoryview(bytearray(encode_bytes(request, version))), 0, version), context)
+    if inspect.isawaitable(result):
+        result = await result
+    if isinstance(result, DelayedOperation):
+        operation, future = result, asyncio.get_running_loop().create_future()
+        operation.set_callbacks(future.set_result, future.set_exception)
+        try:
+            result = await future
+        except asyncio.CancelledError:
+            operation.cancel()
+            raise
+    if result is None:
+        return None
+    frame = b"".join(codec.encode(result, version, context.correlation_id))
+    body_position = SIZE_PREFIX_BYTES + len(encode_response_header(api_key, version, context.correlation_id))
+    return decode(RESPONSES[api_key], version, frame, body_position)
