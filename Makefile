@@ -32,7 +32,7 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
-	bench-kafka docs image clean
+	bench-tools bench-kafka docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -49,7 +49,8 @@ help:
 	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
 	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
 	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
-	@echo "make bench-kafka       benchmark against Apache Kafka (about 30 minutes; see ARGS=--help)"
+	@echo "make bench-kafka       benchmark against Apache Kafka (about an hour; see ARGS=--help)"
+	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
 	@echo "make clean             remove $(VENV) and all build output, but keep ./data"
@@ -155,7 +156,32 @@ jvm: $(CLASSPATH) $(JVM_CLASSES)
 bench: setup dev
 	$(BIN)/python -m tests.bench $(ARGS)
 
-bench-kafka: setup dev jvm
+LOADGEN := tests/bench/kafka/loadgen
+# Confluent's Go module contains librdkafka as a static library with all codecs. Distribution packages are much older.
+RDKAFKA_MODULE := github.com/confluentinc/confluent-kafka-go/v2@v2.14.1
+require = @command -v $(1) >/dev/null || { echo "$(1) not found: the load generators need $(2)" >&2; exit 1; }
+
+build/bench/loadgen: $(wildcard $(LOADGEN)/*.go $(LOADGEN)/go.*)
+	$(call require,go,Go 1.26 or newer)
+	CGO_ENABLED=0 go build -C $(LOADGEN) -o $(CURDIR)/$@ .
+
+build/bench/rdkafka-produce: $(LOADGEN)/rdkafka/produce.c
+	$(call require,go,Go 1.26 or newer)
+	$(call require,$(CC),a C compiler)
+	@mkdir -p $(@D)
+	go mod download $(RDKAFKA_MODULE)
+	@vendor=$$(go env GOMODCACHE)/$(RDKAFKA_MODULE)/kafka/librdkafka_vendor; \
+	library=$$vendor/librdkafka_glibc_$$(go env GOOS)_$$(go env GOARCH).a; \
+	test -f $$library || { echo "no librdkafka for this platform: the benchmark needs Linux with glibc" >&2; exit 1; }; \
+	$(CC) -O2 -Wall -I$$vendor -o $@ $< $$library -lm -ldl -lpthread -lrt
+
+build/bench/records.tsv: tests/bench/records.py | dev
+	@mkdir -p $(@D)
+	$(BIN)/python -m tests.bench.records $@
+
+bench-tools: build/bench/loadgen build/bench/rdkafka-produce build/bench/records.tsv
+
+bench-kafka: setup dev jvm bench-tools
 	$(BIN)/python -m tests.bench.kafka $(ARGS)
 
 # --- docs and images ------------------------------------------------------------------------------------------------

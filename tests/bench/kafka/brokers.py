@@ -50,6 +50,9 @@ LOGGING = ("-Dorg.slf4j.simpleLogger.defaultLogLevel=info",)
 class OdradekUnderTest(BrokerProcess):
     """Odradek, with its byte code compiled as in an installation."""
 
+    checkout: Path | None = None
+    """Another working tree, whose virtual environment runs the broker."""
+
     def __init__(self, directory: Path, *, tuned: bool = False, properties: Mapping[str, str] | None = None) -> None:
         tuning = {**TUNED_BOTH, **TUNED_ODRADEK} if tuned else {}
         super().__init__(directory, {**tuning, **(properties or {})}, environment={"PYTHONDONTWRITEBYTECODE": ""})
@@ -63,6 +66,11 @@ class OdradekUnderTest(BrokerProcess):
             "odradek.http.listener": f"{self.host}:{self.http_port}",
             **SINGLE_NODE,
         }
+
+    def command(self) -> list[str]:
+        """Return the command line, with the interpreter of the selected checkout."""
+        interpreter, *arguments = super().command()
+        return [str(self.checkout / ".venv/bin/python") if self.checkout else interpreter, *arguments]
 
 
 class KafkaUnderTest(KafkaProcess):

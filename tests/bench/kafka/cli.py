@@ -1,6 +1,7 @@
 """Compare Odradek with Apache Kafka in alternating sessions and write a report.
 
---only accepts workload names from --list, or prefixes of them. New results replace the same rows in
+--only accepts workload names from --list, prefixes of them, or a section: traffic (franz-go, librdkafka and replay),
+targets (everything in the target table) or main (Java and raw clients). New results replace the same rows in
 build/bench-kafka.json. docs/reference/benchmarks.md is written once every row has been measured.
 """
 
@@ -19,9 +20,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NoReturn
 
-from tests.bench.kafka import baseline, machine, produce, render, small_requests, workloads
+from tests.bench.kafka import baseline, generators, machine, produce, render, small_requests, traffic, workloads
 from tests.bench.kafka import results as stored
-from tests.bench.kafka.brokers import SIDES
+from tests.bench.kafka.brokers import SIDES, OdradekUnderTest
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.session import Session, reconnect, session
 from tests.bench.kafka.workloads import SESSION_TYPES, SessionType, Workload
@@ -42,6 +43,8 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--scale", type=float, default=1.0, help="workload size factor; use values below 1 only for smoke tests"
     )
+    parser.add_argument("--brokers", nargs="+", choices=SIDES, default=SIDES, help="measure only these brokers")
+    parser.add_argument("--checkout", type=Path, help="run Odradek from the .venv of another working tree")
     parser.add_argument("--no-warm-up", action="store_true", help="skip the warm-up (for smoke tests)")
     parser.add_argument("--directory", help="data directory (default: the temporary directory)")
     parser.add_argument("--results", type=Path, default=RESULTS, help="JSON file that stores all samples")
@@ -57,6 +60,16 @@ def main(arguments: list[str] | None = None) -> int:
         return _write_document(stored.load(options.results), options.document)
     if reason := java.unavailable_reason():
         parser.error(reason)
+    selected = {name for name in workloads.names() if workloads.is_selected(name, options.only)}
+    for pattern in options.only:
+        if not any(workloads.is_selected(name, [pattern]) for name in selected):
+            parser.error(f"no workload matches {pattern}; see --list")
+    if selected & traffic.WORKLOADS.keys() and not generators.are_built():
+        parser.error("the load generators are missing; run `make bench-tools`")
+    if options.checkout:
+        if baseline.NAME in selected:
+            parser.error(f"--checkout does not support the workload {baseline.NAME}")
+        OdradekUnderTest.checkout = options.checkout.resolve()
     _prepare_process()
     all_results = stored.load(options.results)
     with tempfile.TemporaryDirectory(prefix="odradek-bench-kafka-", dir=options.directory) as name:
@@ -89,7 +102,7 @@ def _handle_sigterm(*_: object) -> NoReturn:
 def _measure(options: argparse.Namespace, directory: Path, all_results: Results) -> Results:
     """Run all sessions, saving after each one so that an interrupted run keeps its results."""
     run_results = Results(environment=machine.describe_environment(directory))
-    commit, command = machine.commit(), _command(options)
+    commit, command = machine.commit(options.checkout), _command(options)
     start_time = time.monotonic()
 
     def save_results() -> None:
@@ -99,13 +112,21 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
         all_results.merge(run_results)
         stored.save(options.results, all_results)
 
+    if options.checkout:
+        run_results.environment["build"] = "as built in another checkout"
+    if names := [name for name in traffic.WORKLOADS if workloads.is_selected(name, options.only)]:
+        run_results.environment.update(generators.versions())
+        with _locked(options.lock):
+            for results in _run_traffic(names, directory, options):
+                run_results.extend(results)
+                save_results()
     for session_type_name, session_type in SESSION_TYPES.items():
         selected = workloads.select(session_type, options.only)
         if not selected:
             continue
         rounds = min(options.rounds, session_type.max_rounds)
         for number in range(rounds):
-            for side in SIDES:
+            for side in options.brokers:
                 elapsed = time.monotonic() - start_time
                 print(f"[{elapsed:6.0f} s] {session_type_name}, round {number + 1} of {rounds}: {side}", flush=True)
                 with _locked(options.lock):
@@ -120,6 +141,29 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
             run_results.extend(baseline.measure(directory, rounds))
         save_results()
     return run_results
+
+
+def _run_traffic(names: list[str], directory: Path, options: argparse.Namespace) -> Iterator[Results]:
+    """Alternate between two long-running brokers within each workload, which keeps Kafka's JIT warm."""
+    start_time = time.monotonic()
+    with contextlib.ExitStack() as stack:
+        sessions = []
+        for side in sorted(options.brokers):  # Kafka is first, so the replayed batches are recorded against it
+            print(f"[{time.monotonic() - start_time:6.0f} s] traffic, startup and warm-up: {side}", flush=True)
+            context = session(side, directory / side, Results(), scale=options.scale, properties=traffic.PROPERTIES)
+            sessions.append(stack.enter_context(context))
+            stack.callback(sessions[-1].broker.kill)  # a clean shutdown would flush thousands of partitions
+            if not options.no_warm_up:
+                traffic.warm_up(sessions[-1], names)
+        for position, name in enumerate(names, 1):
+            print(f"[{time.monotonic() - start_time:6.0f} s] traffic, {position} of {len(names)}: {name}", flush=True)
+            for number in range(options.rounds):
+                for active_session in sessions:
+                    results = _run_workload(active_session, name, traffic.run, attempts=1)
+                    if number == 0 and not options.no_warm_up and not traffic.is_warm(results, name):
+                        print("    repeating that run, because the JIT compiler was busy", flush=True)
+                        results = _run_workload(active_session, name, traffic.run, attempts=1)
+                    yield results
 
 
 def _run_session(
@@ -148,8 +192,8 @@ def _run_session(
     return run_results
 
 
-def _run_workload(active_session: Session, name: str, workload: Workload) -> Results:
-    for attempt in range(1, ATTEMPTS + 1):
+def _run_workload(active_session: Session, name: str, workload: Workload, attempts: int = ATTEMPTS) -> Results:
+    for attempt in range(1, attempts + 1):
         active_session.results = Results()
         os.sync()  # flush dirty pages left by earlier workloads
         start_time = time.perf_counter()
@@ -200,7 +244,7 @@ def _write_document(all_results: Results, path: Path) -> int:
     """Write the Markdown report if every row has been measured."""
     missing = render.missing(all_results)
     if missing:
-        print(f"{path.name} not written; missing results: {', '.join(missing)}")
+        print(f"{path.name} not written; {len(missing)} rows have no results, such as {', '.join(missing[:5])}")
         return 0
     path.write_text(render.document(all_results), encoding="utf-8")
     print(f"wrote {path}")

@@ -26,11 +26,11 @@ def describe_environment(directory: Path) -> dict[str, str]:
     }
 
 
-def commit() -> str:
+def commit(checkout: Path | None = None) -> str:
     """Return the current commit, with a suffix if the working tree is dirty."""
     completed = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--exclude", "*"],
-        cwd=ROOT,
+        cwd=checkout or ROOT,
         capture_output=True,
         text=True,
         check=False,

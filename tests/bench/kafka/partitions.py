@@ -28,7 +28,7 @@ def run(session: Session, _: str) -> None:
         count = session.scaled(added_partitions)
         total += count
         started = time.perf_counter()
-        _create(session.client, name, count)
+        create_topic(session.client, name, count)
         session.add_sample(f"{name}-create", time.perf_counter() - started)
         _write_into_each(session.client, name, count)
         session.add_sample(f"{name}-metadata", _metadata_ms(session.client, total))
@@ -43,7 +43,7 @@ def run(session: Session, _: str) -> None:
         session.add_sample(f"{name}-memory-started", process.resident_megabytes(session.broker.pid))
 
 
-def _create(client: RawClient, topic: str, count: int) -> None:
+def create_topic(client: RawClient, topic: str, count: int) -> None:
     """Create a topic and wait until all of its partitions serve requests."""
     row = {"name": topic, "num_partitions": count, "replication_factor": 1}
     response = client.request("create_topics", CREATE_VERSION, topics=[row], timeout_ms=int(TIMEOUT_S * 1000))

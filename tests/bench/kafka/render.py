@@ -112,8 +112,10 @@ def table(results: Results) -> str:
 
 def progress(results: Results, side: str, seconds: float) -> str:
     """Format a one-line summary of a completed workload."""
-    found = ", ".join(f"{key} {format_number(measured.median(side))}" for key, measured in results.keys.items())
-    return f"    {found} ({seconds:.1f} s)"
+    found = ", ".join(
+        f"{key.rpartition('.')[2]} {format_number(measured.median(side))}" for key, measured in results.keys.items()
+    )
+    return f"    {side:<7} {found} ({seconds:.1f} s)"
 
 
 def missing(results: Results) -> list[str]:

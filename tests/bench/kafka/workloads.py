@@ -18,6 +18,7 @@ from tests.bench.kafka import (
     restarts,
     small_requests,
     tail,
+    traffic,
 )
 from tests.bench.kafka.session import Session
 
@@ -64,10 +65,18 @@ SESSION_TYPES = {
     ),
 }
 
+SECTIONS = {
+    "traffic": list(traffic.WORKLOADS),
+    "targets": [*traffic.WORKLOADS, "varied-compaction", "offsets-load", baseline.NAME],
+    "main": list(_main()),
+}
+"""Names for groups of workloads that have no common prefix."""
+
 
 def names() -> list[str]:
     """Return the full names of all workloads."""
     return [
+        *traffic.WORKLOADS,
         *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
         baseline.NAME,
     ]
@@ -83,8 +92,9 @@ def select(session_type: SessionType, only: list[str]) -> dict[str, Workload]:
 
 
 def is_selected(name: str, only: list[str]) -> bool:
-    """Return True if `only` is empty or matches the workload by name or prefix."""
+    """Return True if `only` is empty or matches the workload by name, prefix or section."""
     all_names = names()
     return not only or any(
-        name == pattern or (pattern not in all_names and name.startswith(pattern)) for pattern in only
+        name in SECTIONS.get(pattern, [pattern]) or (pattern not in all_names and name.startswith(pattern))
+        for pattern in only
     )

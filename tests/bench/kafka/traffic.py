@@ -1,0 +1,258 @@
+"""Realistic traffic: franz-go and librdkafka produce varied records next to a quiet producer."""
+
+import contextlib
+import dataclasses
+import struct
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from tests.bench.kafka import generators, partitions, process, saturation
+from tests.bench.kafka.brokers import KAFKA
+from tests.bench.kafka.generators import LOADGEN, RDKAFKA, RECORDS, Generator
+from tests.bench.kafka.results import Results
+from tests.bench.kafka.session import Session, records_in
+from tests.bench.load import MEBIBYTE
+from tests.support.raw_client import eventually
+
+FRANZ_GO, LIBRDKAFKA = "franz-go", "librdkafka"
+PROPERTIES = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms": "100"}
+"""Remove deleted topics immediately instead of during a later measurement."""
+MEASURE_S = 2.0
+LEAD_IN_S = 0.4
+IDLE_TIMEOUT_S = 10.0
+MAX_JIT_CORES = 0.1
+TRANSACTION_RECORDS = 2_000
+"""Enough for every transaction to write to all 12 partitions, which makes the number of markers predictable."""
+FLUSH_BATCH_BYTES = 16_384
+"""With franz-go's default of 1 MB, requests would wait for space in the socket buffer instead of being in flight."""
+FLUSH_IN_FLIGHT = 5
+REPLAY_CONNECTIONS = 4
+"""Kafka handles one request per connection at a time, so it needs several connections to use several cores."""
+REPLAY_BYTES = 16 * MEBIBYTE
+RETAINED_PARTITIONS = 5_000
+"""A topic of this size is slow to create and delete, so its workloads share it and run last."""
+QUIET_TOPIC = "quiet"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Traffic:
+    """Workload parameters. Only franz-go supports `producers` and `is_flushed`."""
+
+    client: str
+    partitions: int = 12
+    codec: str = "none"
+    headers: int = 0
+    producers: int | None = None
+    groups: int = 0
+    is_transactional: bool = False
+    is_flushed: bool = False
+    is_replay: bool = False
+
+    @property
+    def title(self) -> str:
+        """The label in the report."""
+        parts = (
+            f"replay of {self.client}" if self.is_replay else self.client,
+            f"{self.partitions:,} partition{'s' * (self.partitions > 1)}",
+            self.codec != "none" and self.codec,
+            self.headers and f"{self.headers} headers",
+            self.producers and f"{self.producers} producers",
+            self.groups and f"{self.groups} tailing group{'s' * (self.groups > 1)}",
+            self.is_transactional and "transactions",
+            self.is_flushed and "flush.messages=1",
+        )
+        return ", ".join(filter(None, parts))
+
+
+WORKLOADS = {
+    "franz-12p": Traffic(FRANZ_GO),
+    "franz-12p-headers": Traffic(FRANZ_GO, headers=3),
+    "franz-12p-gzip": Traffic(FRANZ_GO, codec="gzip"),
+    "franz-12p-snappy": Traffic(FRANZ_GO, codec="snappy"),
+    "franz-12p-zstd-headers": Traffic(FRANZ_GO, codec="zstd", headers=3),
+    "franz-1p": Traffic(FRANZ_GO, 1),
+    "franz-4-producers": Traffic(FRANZ_GO, codec="lz4", producers=4),
+    "franz-transactions": Traffic(FRANZ_GO, is_transactional=True),
+    "franz-flush": Traffic(FRANZ_GO, 1, is_flushed=True),
+    "franz-tail": Traffic(FRANZ_GO, groups=3),
+    "franz-500p": Traffic(FRANZ_GO, 500),
+    "franz-500p-lz4-headers": Traffic(FRANZ_GO, 500, "lz4", 3),
+    "rdkafka-12p": Traffic(LIBRDKAFKA),
+    "rdkafka-12p-gzip": Traffic(LIBRDKAFKA, codec="gzip"),
+    "rdkafka-12p-snappy": Traffic(LIBRDKAFKA, codec="snappy"),
+    "rdkafka-12p-lz4-headers": Traffic(LIBRDKAFKA, codec="lz4", headers=3),
+    "rdkafka-12p-zstd": Traffic(LIBRDKAFKA, codec="zstd"),
+    "rdkafka-1p-headers": Traffic(LIBRDKAFKA, 1, headers=3),
+    "rdkafka-transactions": Traffic(LIBRDKAFKA, is_transactional=True),
+    "rdkafka-500p-tail": Traffic(LIBRDKAFKA, 500, groups=1),
+    "replay-franz-12p-headers": Traffic(FRANZ_GO, headers=3, is_replay=True),
+    "replay-franz-12p-zstd-headers": Traffic(FRANZ_GO, codec="zstd", headers=3, is_replay=True),
+    "replay-franz-500p-lz4-headers": Traffic(FRANZ_GO, 500, "lz4", 3, is_replay=True),
+    "replay-rdkafka-12p-gzip": Traffic(LIBRDKAFKA, codec="gzip", is_replay=True),
+    "replay-rdkafka-12p-snappy": Traffic(LIBRDKAFKA, codec="snappy", is_replay=True),
+    "franz-5000p": Traffic(FRANZ_GO, 5_000),
+    "rdkafka-5000p": Traffic(LIBRDKAFKA, 5_000),
+}
+
+
+def warm_up(session: Session, names: Iterable[str]) -> None:
+    """Exercise the clients, codecs and APIs of the given workloads. Kafka gets more time for its JIT compiler."""
+    seconds = (30.0 if session.side == KAFKA else 3.0) * min(session.scale, 1.0)
+    variants = dict.fromkeys(
+        dataclasses.replace(WORKLOADS[name], partitions=12, headers=3, is_replay=False) for name in names
+    )
+    # Small batches come first, because the JIT compiles a method only after thousands of calls.
+    with _topic(session, "warm-up", Traffic(FRANZ_GO, 1)) as topic:
+        flags = {"broker": session.broker.bootstrap, "topic": topic, "input": RECORDS}
+        with generators.start([LOADGEN, "produce"], batch_bytes=2048, **flags) as producer:
+            producer.call(seconds / 3)
+    for traffic in variants:
+        with _topic(session, "warm-up", traffic) as topic:
+            _measure(session, "warm-up", traffic, topic, min(seconds / 2 / len(variants), 2 * MEASURE_S))
+
+
+def is_warm(results: Results, name: str) -> bool:
+    """Return False if Kafka's JIT compiler was still busy during a run."""
+    jit = results.keys.get(f"{name}.jit_cores")
+    return jit is None or (jit.median(KAFKA) or 0.0) <= MAX_JIT_CORES
+
+
+def run(session: Session, name: str) -> None:
+    """Measure one workload, and leave the broker and the disk idle."""
+    traffic = WORKLOADS[name]
+    if traffic.is_replay and not _recording(session, name).exists():
+        _record(session, name, dataclasses.replace(traffic, is_replay=False))
+    with _topic(session, name, traffic) as topic:
+        _measure(session, name, traffic, topic, MEASURE_S * session.scale)
+
+
+@contextlib.contextmanager
+def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
+    is_retained = traffic.partitions == RETAINED_PARTITIONS
+    topic = "retained" if is_retained else name
+    directory = session.broker.data_directory
+    existing = session.client.topic_names()
+    if QUIET_TOPIC not in existing:
+        session.client.create_topic(QUIET_TOPIC)
+    if traffic.is_flushed:
+        session.client.create_topic(topic, traffic.partitions, flush_messages="1")
+    elif topic not in existing:
+        partitions.create_topic(session.client, topic, traffic.partitions)
+    if traffic.partitions > 12:
+        saturation.wait_until_idle(session.broker.pid, directory, IDLE_TIMEOUT_S)
+    try:
+        yield topic
+    finally:
+        if not is_retained:
+            session.client.delete_topic(topic)
+            eventually(lambda: not any(directory.glob(f"{topic}-*")), timeout_s=120, what="log deletion")
+        saturation.wait_until_idle(session.broker.pid, directory, IDLE_TIMEOUT_S)
+
+
+def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
+    flags = {"broker": session.broker.bootstrap, "topic": topic}
+    if traffic.is_replay:
+        directory = _recording(session, topic)
+        per_request = directory.with_suffix(".batches-per-request").read_text(encoding="ascii")
+        return generators.start(
+            [LOADGEN, "replay"], input=directory, clients=REPLAY_CONNECTIONS, batches_per_request=per_request, **flags
+        )
+    return generators.start(
+        [LOADGEN, "produce"] if traffic.client == FRANZ_GO else [RDKAFKA],
+        input=RECORDS,
+        codec=traffic.codec,
+        headers=traffic.headers,
+        clients=traffic.producers,
+        transaction=TRANSACTION_RECORDS if traffic.is_transactional else None,
+        batch_bytes=FLUSH_BATCH_BYTES if traffic.is_flushed else None,
+        **flags,
+    )
+
+
+def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration_s: float) -> None:
+    broker = session.broker
+    end_offsets = records_in(session.client, topic, traffic.partitions)
+    resident = []
+
+    def sample_memory() -> None:
+        resident.append(process.resident_megabytes(broker.pid))
+
+    with contextlib.ExitStack() as stack:
+        probe = stack.enter_context(generators.start([LOADGEN, "probe"], broker=broker.bootstrap, topic=QUIET_TOPIC))
+        producer = stack.enter_context(_start_producer(session, traffic, topic))
+        consumers = []
+        if traffic.groups:
+            flags = {"broker": broker.bootstrap, "topic": topic, "clients": traffic.groups}
+            consumers.append(stack.enter_context(generators.start([LOADGEN, "consume"], **flags)))
+        clients = [client.pid for client in (producer, *consumers)]
+        probe.call(0)
+        quiet_offset = session.client.end_offset(QUIET_TOPIC)
+        process.reset_peak(broker.pid)
+        lead_in = producer.call(min(LEAD_IN_S, duration_s))
+        for consumer in consumers:
+            consumer.call(lead_in["records"])
+
+        # No record is outstanding at either snapshot, so time and CPU cover exactly the counted records.
+        before = saturation.Snapshot(broker.pid, clients, broker.data_directory)
+        probe.call(1)
+        start_time = time.perf_counter()
+        produced = producer.call(duration_s, sample_memory)
+        for consumer in consumers:
+            consumer.call(lead_in["records"] + produced["records"], sample_memory)
+        seconds = time.perf_counter() - start_time
+        quiet = probe.call(0)
+        after = saturation.Snapshot(broker.pid, clients, broker.data_directory)
+
+    values = {
+        "p50": quiet["p50"],
+        "p99": quiet["p99"],
+        "quiet_samples": quiet["records"],
+        "rss": max([*resident, process.peak_megabytes(broker.pid)]),
+        **dataclasses.asdict(after.usage_since(before)),
+    }
+    end_offsets += sum(phase["records"] + phase["transactions"] * traffic.partitions for phase in (lead_in, produced))
+    if traffic.is_transactional:  # markers are written after the EndTxn response
+        eventually(lambda: records_in(session.client, topic, traffic.partitions) >= end_offsets, what="commit markers")
+    session.check_record_count(topic, traffic.partitions, end_offsets)
+    session.check_record_count(QUIET_TOPIC, 1, quiet_offset + quiet["records"])
+    if traffic.is_flushed:
+        if produced["max_in_flight"] != FLUSH_IN_FLIGHT:
+            raise RuntimeError(f"{produced['max_in_flight']} requests were in flight instead of {FLUSH_IN_FLIGHT}")
+        values["in_flight"] = produced["mean_in_flight"]
+    session.add_sample(name, produced["records"] / seconds)
+    session.add_cpu_sample(name, after.broker_s - before.broker_s, produced["records"])
+    for key, value in values.items():
+        session.add_sample(f"{name}.{key}", value)
+
+
+def _recording(session: Session, name: str) -> Path:
+    """Return the directory of a replay workload's batches, which both brokers share."""
+    return session.broker.directory.parent / name
+
+
+def _record(session: Session, name: str, traffic: Traffic) -> None:
+    """Run the real client, and save an evenly spaced sample of each partition's batches from the log."""
+    with _topic(session, name, traffic) as topic:
+        with _start_producer(session, traffic, topic) as producer:
+            requests = producer.call(1.0)["requests"]
+        logs = [
+            list(_read_batches(session.broker.data_directory / f"{topic}-{partition}"))
+            for partition in range(traffic.partitions)
+        ]
+        directory = _recording(session, name)
+        per_request = round(sum(map(len, logs)) / requests)
+        directory.with_suffix(".batches-per-request").write_text(str(per_request), encoding="ascii")
+        directory.mkdir()
+        step = 1 + sum(len(batch) for log in logs for batch in log) // REPLAY_BYTES
+        for partition, log in enumerate(logs):
+            (directory / str(partition)).write_bytes(b"".join(log[min(step, len(log)) // 2 :: step]))
+
+
+def _read_batches(directory: Path) -> Iterator[memoryview]:
+    for segment in sorted(directory.glob("*.log")):
+        data = memoryview(segment.read_bytes())
+        while data:
+            size = 12 + struct.unpack_from(">i", data, 8)[0]
+            yield data[:size]
+            data = data[size:]
