@@ -9,26 +9,22 @@ Every decoder enforces the caller's size limit to guard against decompression bo
 imported on first use, which saves about 10% of startup time.
 """
 
+import threading
+import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from functools import cache
+from importlib import import_module
+from io import BytesIO
 from struct import Struct
-from typing import Any
+from typing import Final
 
 from odradek.protocol.records import Buffer
-from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded
 
-MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
+MAX_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
-
-_BOUNDED_DECOMPRESSOR_MAX_BLOCKS = 64
-"""FastPathDecompressor gives up after this many snappy or zstd blocks, because each block costs CPU time."""
-_ZSTD_MIN_OUTPUT_SIZE = 1024
-_LZ4_MAX_BLOCK_DESCRIPTOR = 0x5F
-"""Largest block descriptor byte that FastPathDecompressor accepts, which means blocks of up to 256 KiB.
-
-The block size must be limited because LZ4 decompresses a whole block regardless of the output limit.
-"""
 
 
 class CompressionType(IntEnum):
@@ -41,41 +37,48 @@ class CompressionType(IntEnum):
     ZSTD = 4
 
 
-XERIAL_MAGIC = b"\x82SNAPPY\x00"
-_XERIAL_HEADER = XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
-_XERIAL_BLOCK_SIZE = 32 * 1024
+XERIAL_MAGIC: Final = b"\x82SNAPPY\x00"
+_XERIAL_HEADER: Final = XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
+_XERIAL_BLOCK_SIZE: Final = 32 * 1024
 
-_LZ4_FAST_LEVEL = 9
+_LZ4_FAST_LEVEL: Final = 9
 """Kafka's default level, which selects the fast compressor in Java. Other levels select LZ4 HC."""
-_LZ4_LOWEST_HC_LEVEL = 3
-_LZ4_MAGIC = b"\x04\x22\x4d\x18"
-_LZ4_MIN_HEADER_SIZE = 7
-_LZ4_FLAGS_MASK = 0xE3  # version, block independence, reserved bit, dictionary
-_LZ4_REQUIRED_FLAGS = 0x60  # version 1, independent blocks
-_LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS = 0x8F  # every bit but the block size id
-_LZ4_HAS_CONTENT_SIZE = 0x08
+_LZ4_LOWEST_HC_LEVEL: Final = 3
+_LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
+_LZ4_MAX_RATIO: Final = 255
+_LZ4_MIN_HEADER_SIZE: Final = 7
+_LZ4_FLAGS_MASK: Final = 0xE3  # version, block independence, reserved bit, dictionary
+_LZ4_REQUIRED_FLAGS: Final = 0x60  # version 1, independent blocks
+_LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS: Final = 0x8F  # every bit but the block size id
+_LZ4_HAS_CONTENT_SIZE: Final = 0x08
 
-_GZIP_INPUT_CHUNK_SIZE = 64 * 1024
+_GZIP_INPUT_CHUNK_SIZE: Final = 64 * 1024
 """Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
 
-_SNAPPY_MAX_RATIO = 22
+_SNAPPY_MAX_RATIO: Final = 22
 """Upper bound on snappy's compression ratio: at best, a 3-byte copy instruction produces 64 bytes."""
 
-_ZSTD_MAX_HEADER_SIZE = 18
-_ZSTD_BLOCK_HEADER_SIZE = 3
-ZSTD_MAX_BLOCK_SIZE = 128 * 1024
-_ZSTD_CHECKSUM_SIZE = 4
-_ZSTD_RLE_BLOCK_TYPE = 1
-_ZSTD_STREAMING_THRESHOLD = 8 * 1024 * 1024
-"""Frames that could decompress to more than this many bytes are streamed."""
+_ZSTD_MAGIC: Final = 0xFD2FB528
+_ZSTD_PREFIX: Final = Struct("<IB")  # magic, frame header descriptor
+_ZSTD_HAS_CHECKSUM: Final = 0x04
+_ZSTD_CHECKSUM_SIZE: Final = 4
+_ZSTD_BLOCK_HEADER_SIZE: Final = 3
+_ZSTD_MAX_BLOCK_SIZE: Final = 128 * 1024
+_ZSTD_RLE_BLOCK: Final = 1
+_ZSTD_COMPRESSED_BLOCK: Final = 2
+_ZSTD_STREAMING_THRESHOLD: Final = 2 * 1024 * 1024
+"""Larger frames are streamed through a temporary context, because a reused one would retain their window."""
 
-_NO_LIMIT = -1
+_CHUNK_SIZE: Final = 1024 * 1024
+"""Maximum output of one call to a streaming decoder."""
+_MAX_INLINE_BLOCKS: Final = 64
+_BLOCKS_PER_GIL_RELEASE: Final = 1024
 
-_MIN_CHUNK_SIZE = 64 * 1024
-_MAX_CHUNK_SIZE = 1024 * 1024
+_INT32: Final = Struct(">i")
 
-_INT32 = Struct(">i")
-_MASK32 = 0xFFFFFFFF
+_library: Final = cache(import_module)
+_contexts: Final = threading.local()
+"""Each thread's reusable lz4 and zstd decompression contexts."""
 
 
 def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
@@ -89,16 +92,17 @@ def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
     Returns:
         The payload that follows the batch header.
     """
-    return _ENCODERS[codec](data, level)
+    return _CODECS[codec].encode(data, level)
 
 
-def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYTES) -> bytes | bytearray:
+def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYTES, inline: bool = False) -> bytes:
     """Decompress a batch's records. CPU-bound.
 
     Args:
         codec: CompressionType ID.
         data: Compressed payload.
         max_size: Limit on the decompressed size, in bytes.
+        inline: Whether the caller is the event loop.
 
     Returns:
         The encoded records, which have not been validated.
@@ -106,36 +110,81 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
     Raises:
         DecompressedTooLarge: The output would exceed `max_size`.
         CorruptBatch: The codec is unknown, or the payload is corrupt, truncated or has trailing bytes.
+        InlineLimitExceeded: `inline` is set and the payload is too large or has too many blocks.
     """
-    decoder = _DECODERS.get(codec)
-    if decoder is None:
+    implementation = _CODECS.get(codec)
+    if implementation is None:
         raise CorruptBatch(f"unknown compression codec {codec}")
-    output: bytes | bytearray = b""
-    for chunk in decoder(data, max_size):
-        if len(output) + len(chunk) > max_size:
-            output = chunk = b""  # otherwise the traceback would keep these buffers alive
-            raise DecompressedTooLarge(max_size)
-        if not output:
-            output = chunk
-        elif isinstance(output, bytearray):
-            output += chunk
-        else:
-            output = bytearray(output)
-            output += chunk
-    return output
+    if inline:
+        if len(data) > implementation.max_inline_input_bytes:
+            raise InlineLimitExceeded
+        max_size = min(max_size, implementation.max_inline_output_bytes)
+    output = _Output(max_size, inline)
+    try:
+        implementation.decode(data if isinstance(data, memoryview) else memoryview(data), output)
+        return output.getvalue()
+    finally:
+        output.clear()  # a traceback must not keep the data alive
 
 
-def _output_chunk_size(data: Buffer, max_size: int) -> int:
-    """Choose a size that decompresses most batches in one call but stops a decompression bomb early."""
-    return min(max_size + 1, _MAX_CHUNK_SIZE, max(_MIN_CHUNK_SIZE, 8 * len(data)))
+class _Output:
+    """Collects a decoder's output and enforces its limits. A single chunk is not copied."""
+
+    def __init__(self, max_size: int, inline: bool) -> None:
+        self.inline = inline
+        self._max_size = max_size
+        self._size = 0
+        self._declared_size = 0
+        self._block_count = 0
+        self._first_chunk = b""
+        self._stream: BytesIO | None = None
+
+    def declare(self, size: int) -> None:
+        """Account for output that the payload announces, before it is decompressed."""
+        self._declared_size += size
+        self._check_size(self._declared_size)
+
+    def _check_size(self, size: int) -> None:
+        if size > self._max_size:
+            raise InlineLimitExceeded if self.inline else DecompressedTooLarge(self._max_size)
+
+    def count_block(self) -> None:
+        """Account for a block or gzip member, which costs CPU time even if it is empty."""
+        self._block_count += 1
+        if self.inline and self._block_count > _MAX_INLINE_BLOCKS:
+            raise InlineLimitExceeded
+        if self._block_count % _BLOCKS_PER_GIL_RELEASE == 0:
+            time.sleep(0)
+
+    def next_chunk_size(self) -> int:
+        """Return how much to request from a streaming decoder. One extra byte reveals that the limit is exceeded."""
+        return min(self._max_size - self._size + 1, _CHUNK_SIZE)
+
+    def write(self, chunk: bytes) -> None:
+        self._size += len(chunk)
+        self._check_size(self._size)
+        if self._stream is not None:
+            self._stream.write(chunk)
+        elif not self._first_chunk:
+            self._first_chunk = chunk
+        elif chunk:
+            self._stream = BytesIO()  # unlike a list or bytearray, converts to bytes without a second copy
+            self._stream.writelines((self._first_chunk, chunk))
+            self._first_chunk = b""
+
+    def getvalue(self) -> bytes:
+        return self._first_chunk if self._stream is None else self._stream.getvalue()
+
+    def clear(self) -> None:
+        self._first_chunk, self._stream = b"", None
 
 
 def _compress_none(data: Buffer, level: int | None) -> bytes:
     return bytes(data)
 
 
-def _decompress_none(data: Buffer, max_size: int) -> Iterator[bytes]:
-    yield bytes(data)
+def _decompress_none(data: memoryview, output: _Output) -> None:
+    output.write(bytes(data))
 
 
 def _compress_gzip(data: Buffer, level: int | None) -> bytes:
@@ -143,138 +192,132 @@ def _compress_gzip(data: Buffer, level: int | None) -> bytes:
     return encoder.compress(data) + encoder.flush()
 
 
-def _decompress_gzip(data: Buffer, max_size: int) -> Iterator[bytes]:
-    chunk_size = _output_chunk_size(data, max_size)
-    view = memoryview(data)
-    position, end = 0, len(view)
-    remaining: Buffer = b""
-    decoder = zlib.decompressobj(31)
+def _decompress_gzip(data: memoryview, output: _Output) -> None:
+    zlib_ng = _library("zlib_ng.zlib_ng")
+    if output.inline:
+        output.declare(int.from_bytes(data[-4:], "little"))  # the last member's declared size
+    position, end = 0, len(data)
+    decoder = zlib_ng.decompressobj(31)
     try:
         while True:
-            if not remaining:
-                remaining = view[position : position + _GZIP_INPUT_CHUNK_SIZE]
-                position += len(remaining)
-            chunk = decoder.decompress(remaining, chunk_size)
-            remaining = decoder.unconsumed_tail
-            yield chunk
+            piece = data[position : position + _GZIP_INPUT_CHUNK_SIZE]
+            chunk: bytes = decoder.decompress(piece, output.next_chunk_size())
+            output.write(chunk)
             if decoder.eof:
-                remaining = decoder.unused_data
-                if not remaining and position == end:
+                position += len(piece) - len(decoder.unused_data)
+                if position == end:
                     return
-                decoder = zlib.decompressobj(31)
-            elif not chunk and not remaining and position == end:
-                raise CorruptBatch("gzip payload is truncated")
-    except zlib.error as error:
+                output.count_block()
+                decoder = zlib_ng.decompressobj(31)
+            else:
+                position += len(piece) - len(decoder.unconsumed_tail)
+                if not chunk and position == end:
+                    raise CorruptBatch("gzip payload is truncated")
+    except zlib_ng.error as error:
         raise CorruptBatch(f"gzip payload is corrupt: {error}") from error
 
 
 def _compress_snappy(data: Buffer, level: int | None) -> bytes:
-    import snappy
-
     view = memoryview(data)
     out = bytearray(_XERIAL_HEADER)
     for start in range(0, len(view), _XERIAL_BLOCK_SIZE):
-        block = snappy.compress(bytes(view[start : start + _XERIAL_BLOCK_SIZE]))
+        block = _library("snappy").compress(bytes(view[start : start + _XERIAL_BLOCK_SIZE]))
         out += _INT32.pack(len(block))
         out += block
     return bytes(out)
 
 
-def _decompress_snappy(data: Buffer, max_size: int) -> Iterator[bytes]:
-    for block in _iter_snappy_blocks(memoryview(data)):
-        yield _decompress_snappy_block(block, max_size)
+def _decompress_snappy(data: memoryview, output: _Output) -> None:
+    blocks: Iterable[memoryview] = _iter_snappy_blocks(data, output)
+    if output.inline:
+        blocks = list(blocks)  # check all declared sizes before doing any work
+    snappy = _library("snappy")
+    try:
+        for block in blocks:
+            output.write(snappy.uncompress(block))
+    except snappy.UncompressError as error:
+        raise CorruptBatch("snappy block is corrupt") from error
 
 
-def _iter_snappy_blocks(view: memoryview) -> Iterator[memoryview]:
-    """Yield the raw blocks of a xerial stream, or the whole payload if it is raw snappy."""
-    if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
-        yield view
+def _iter_snappy_blocks(data: memoryview, output: _Output) -> Iterator[memoryview]:
+    """Yield the blocks of a xerial stream, or a whole raw payload, while their declared sizes fit the output."""
+    if data[: len(XERIAL_MAGIC)].tobytes() != XERIAL_MAGIC:
+        _check_snappy_size(data, output)
+        yield data
         return
-    position, end = len(_XERIAL_HEADER), len(view)
+    position, end = len(_XERIAL_HEADER), len(data)
     if end < position:
         raise CorruptBatch("snappy stream ends inside its header")
     while position < end:
         if end - position < 4:
             raise CorruptBatch("snappy stream ends inside a block length")
-        (size,) = _INT32.unpack_from(view, position)
+        size: int = _INT32.unpack_from(data, position)[0]
         position += 4
         if not 0 <= size <= end - position:
             raise CorruptBatch(f"invalid snappy block size {size} with {end - position} bytes remaining")
-        yield view[position : position + size]
+        block = data[position : position + size]
+        output.count_block()
+        _check_snappy_size(block, output)
+        yield block
         position += size
 
 
-def _decompress_snappy_block(block: memoryview, max_size: int) -> bytes:
-    """Decompress a raw snappy block, checking its declared size before allocating."""
-    import snappy
-
-    size = shift = 0
-    for byte in block[:5]:
-        size |= (byte & 0x7F) << shift
+def _check_snappy_size(block: memoryview, output: _Output) -> None:
+    """Check the size that a raw block declares, which the library allocates up front."""
+    size = 0
+    for index in range(min(len(block), 5)):
+        byte = block[index]
+        size |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
             break
-        shift += 7
     else:
         raise CorruptBatch("snappy block has no valid length")
-    if size > max_size:
-        raise DecompressedTooLarge(max_size)
+    output.declare(size)
     if size > _SNAPPY_MAX_RATIO * len(block):
         raise CorruptBatch(
             f"snappy block of {len(block)} bytes declares an impossible decompressed size of {size} bytes"
         )
-    try:
-        decompressed: bytes = snappy.uncompress(bytes(block))
-    except snappy.UncompressError as error:
-        raise CorruptBatch("snappy block is corrupt") from error
-    return decompressed
 
 
 def _compress_lz4(data: Buffer, level: int | None) -> bytes:
-    import lz4.frame
-
+    lz4 = _library("lz4.frame")
     compression_level = 0 if level is None or level == _LZ4_FAST_LEVEL else max(level, _LZ4_LOWEST_HC_LEVEL)
-    frame: bytes = lz4.frame.compress(
+    frame: bytes = lz4.compress(
         data,
         compression_level=compression_level,
-        block_size=lz4.frame.BLOCKSIZE_MAX64KB,
+        block_size=lz4.BLOCKSIZE_MAX64KB,
         block_linked=False,
         store_size=False,
     )
     return frame
 
 
-def _decompress_lz4(data: Buffer, max_size: int) -> Iterator[bytes]:
-    import lz4.frame
-
-    view = memoryview(data)
-    if len(view) < _LZ4_MIN_HEADER_SIZE or view[:4] != _LZ4_MAGIC:
+def _decompress_lz4(data: memoryview, output: _Output) -> None:
+    header = data[:_LZ4_MIN_HEADER_SIZE].tobytes()
+    if len(header) < _LZ4_MIN_HEADER_SIZE or not header.startswith(_LZ4_MAGIC):
         raise CorruptBatch("lz4 payload does not begin with a frame")
-    if not _is_supported_lz4_frame(view):
+    if header[4] & _LZ4_FLAGS_MASK != _LZ4_REQUIRED_FLAGS or header[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS:
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
-    chunk_size = _output_chunk_size(data, max_size)
-    decoder = lz4.frame.LZ4FrameDecompressor()
-    remaining: Buffer = data
-    try:
-        while not decoder.eof:
-            chunk = decoder.decompress(remaining, chunk_size)
-            remaining = b""
-            yield chunk
-            if not chunk and decoder.needs_input and not decoder.eof:
-                raise CorruptBatch("lz4 payload is truncated")
-    except (RuntimeError, EOFError) as error:
-        raise CorruptBatch(f"lz4 payload is corrupt: {error}") from error
-    if decoder.unused_data:
+    lz4 = _library("lz4.frame")
+    context = getattr(_contexts, "lz4", None) or lz4.create_decompression_context()
+    _contexts.lz4 = None  # a context is reusable only after a complete frame
+    max_size = _LZ4_MAX_RATIO * len(data)
+    while True:
+        try:
+            chunk, read_bytes, is_complete = lz4.decompress_chunk(
+                context, data, min(output.next_chunk_size(), max_size)
+            )
+        except RuntimeError as error:
+            raise CorruptBatch(f"lz4 payload is corrupt: {error}") from error
+        output.write(chunk)
+        if is_complete:
+            break
+        if not chunk:
+            raise CorruptBatch("lz4 payload is truncated")
+        data = data[read_bytes:]
+    _contexts.lz4 = context
+    if read_bytes != len(data):
         raise CorruptBatch("lz4 frame is followed by other bytes")
-
-
-def _is_supported_lz4_frame(view: bytes | memoryview) -> bool:
-    """Return whether the payload starts with an LZ4 frame header that Java consumers accept."""
-    return (
-        len(view) >= _LZ4_MIN_HEADER_SIZE
-        and view[:4] == _LZ4_MAGIC
-        and view[4] & _LZ4_FLAGS_MASK == _LZ4_REQUIRED_FLAGS
-        and not view[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS
-    )
 
 
 def fix_lz4_header_checksum(data: Buffer) -> bytes:
@@ -293,217 +336,88 @@ def fix_lz4_header_checksum(data: Buffer) -> bytes:
     if len(frame) >= _LZ4_MIN_HEADER_SIZE and frame[:4] == _LZ4_MAGIC:
         checksum_position = 6 + (8 if frame[4] & _LZ4_HAS_CONTENT_SIZE else 0)
         if checksum_position < len(frame):
-            frame[checksum_position] = _xxh32_short(bytes(frame[4:checksum_position])) >> 8 & 0xFF
+            frame[checksum_position] = _library("xxhash").xxh32_intdigest(frame[4:checksum_position]) >> 8 & 0xFF
     return bytes(frame)
 
 
-def _xxh32_short(data: bytes) -> int:
-    """Compute XXH32 with seed 0 for input under 16 bytes, such as a frame descriptor."""
-    value = 0x165667B1 + len(data)
-    aligned_size = len(data) - len(data) % 4
-    for position in range(0, aligned_size, 4):
-        value += int.from_bytes(data[position : position + 4], "little") * 0xC2B2AE3D
-        value = _rotate_left(value & _MASK32, 17) * 0x27D4EB2F & _MASK32
-    for byte in data[aligned_size:]:
-        value = _rotate_left(value + byte * 0x165667B1 & _MASK32, 11) * 0x9E3779B1 & _MASK32
-    value = (value ^ value >> 15) * 0x85EBCA77 & _MASK32
-    value = (value ^ value >> 13) * 0xC2B2AE3D & _MASK32
-    return value ^ value >> 16
-
-
-def _rotate_left(value: int, count: int) -> int:
-    return (value << count | value >> 32 - count) & _MASK32
-
-
 def _compress_zstd(data: Buffer, level: int | None) -> bytes:
-    import zstandard
+    frame: bytes = _library("zstandard").ZstdCompressor(level=3 if level is None else level).compress(data)
+    return frame
 
-    return zstandard.ZstdCompressor(level=3 if level is None else level).compress(data)
 
-
-def _decompress_zstd(data: Buffer, max_size: int) -> Iterator[bytes]:
-    import zstandard
-
-    decoder = zstandard.ZstdDecompressor()
+def _decompress_zstd(data: memoryview, output: _Output) -> None:
+    zstandard = _library("zstandard")
+    context = getattr(_contexts, "zstd", None)
+    if context is None:
+        context = _contexts.zstd = zstandard.ZstdDecompressor()
     try:
-        for frame, block_count in _iter_zstd_frames(memoryview(data)):
-            if zstandard.frame_content_size(frame) > max_size:
-                raise DecompressedTooLarge(max_size)
-            max_output_size = block_count * ZSTD_MAX_BLOCK_SIZE
-            if max_output_size <= _ZSTD_STREAMING_THRESHOLD:
-                yield decoder.decompress(frame, max_output_size=max_output_size, allow_extra_data=False)
-                continue
-            with decoder.stream_reader(frame) as reader:
-                while chunk := reader.read(_MAX_CHUNK_SIZE):
-                    yield chunk
+        while True:
+            end, max_size = _scan_zstd_frame(data, zstandard.frame_header_size(data), output)
+            frame = data[:end]
+            content_size: int = zstandard.frame_content_size(frame)
+            if content_size >= 0:
+                max_size = content_size
+            if content_size >= 0 or output.inline:
+                output.declare(max_size)
+            # decompress() would skip a frame that declares no content, without validating it.
+            if 0 < max_size <= _ZSTD_STREAMING_THRESHOLD:
+                output.write(context.decompress(frame, max_size))
+            else:
+                reader = (zstandard.ZstdDecompressor() if max_size else context).stream_reader(frame)
+                while chunk := reader.read(min(output.next_chunk_size(), max_size + 1)):
+                    output.write(chunk)
+            if end == len(data):
+                return
+            data = data[end:]
     except zstandard.ZstdError as error:
         raise CorruptBatch(f"zstd payload is corrupt: {error}") from error
 
 
-def _iter_zstd_frames(view: memoryview) -> Iterator[tuple[memoryview, int]]:
-    """Yield (frame, block count) for each frame in the payload."""
-    position = 0
-    while True:
-        end, block_count = _scan_zstd_frame(view, position)
-        yield view[position:end], block_count
-        if end == len(view):
-            return
-        position = end
+def _scan_zstd_frame(data: memoryview, header_size: int, output: _Output) -> tuple[int, int]:
+    """Return the size of the first frame and a bound on its output, from its block headers (RFC 8878, 3.1.1).
 
-
-def _scan_zstd_frame(view: memoryview, start: int, max_blocks: int = _NO_LIMIT) -> tuple[int, int]:
-    """Find the end of a zstd frame by scanning its block headers (RFC 8878, section 3.1.1).
-
-    This detects truncation, which the streaming decoder does not report. It also bounds the output size in advance,
-    because a block decompresses to at most 128 KiB.
-
-    Returns:
-        (end position, block count). The end is -1 if the frame has more than `max_blocks` blocks.
-
-    Raises:
-        CorruptBatch: The frame is truncated.
-        zstandard.ZstdError: The frame header is invalid.
+    This also detects truncation, which the streaming decoder does not report.
     """
-    import zstandard
-
-    end = len(view)
-    if end - start < _ZSTD_MAX_HEADER_SIZE:
-        # pad so that header parsing stays in bounds
-        remaining: Buffer = bytes(view[start:]) + bytes(_ZSTD_MAX_HEADER_SIZE)
-    else:
-        remaining = view[start:]
-    has_checksum = zstandard.get_frame_parameters(remaining).has_checksum
-    position = start + zstandard.frame_header_size(remaining)
-    block_count, is_last = 0, False
-    while not is_last:
-        if position + _ZSTD_BLOCK_HEADER_SIZE > end:
-            raise CorruptBatch("zstd payload is truncated")
-        if block_count == max_blocks:
-            return -1, block_count
-        block_header = view[position] | view[position + 1] << 8 | view[position + 2] << 16
-        is_last = bool(block_header & 1)
-        position += _ZSTD_BLOCK_HEADER_SIZE + (
-            1 if block_header >> 1 & 3 == _ZSTD_RLE_BLOCK_TYPE else block_header >> 3
-        )
-        block_count += 1
-    position += _ZSTD_CHECKSUM_SIZE if has_checksum else 0
-    if position > end:
+    magic, descriptor = _ZSTD_PREFIX.unpack_from(data)
+    if magic != _ZSTD_MAGIC:
+        raise CorruptBatch("zstd payload does not begin with a frame")
+    position, end = header_size, len(data)
+    max_size, is_last = 0, False
+    while not is_last and position + _ZSTD_BLOCK_HEADER_SIZE <= end:
+        output.count_block()
+        block_header = data[position] | data[position + 1] << 8 | data[position + 2] << 16
+        is_last, block_type, size = bool(block_header & 1), block_header >> 1 & 3, block_header >> 3
+        position += _ZSTD_BLOCK_HEADER_SIZE + (1 if block_type == _ZSTD_RLE_BLOCK else size)
+        max_size += _ZSTD_MAX_BLOCK_SIZE if block_type == _ZSTD_COMPRESSED_BLOCK else size
+    position += _ZSTD_CHECKSUM_SIZE if descriptor & _ZSTD_HAS_CHECKSUM else 0
+    if not is_last or position > end:
         raise CorruptBatch("zstd payload is truncated")
-    return position, block_count
+    return position, max_size
 
 
-_ENCODERS: dict[int, Callable[[Buffer, int | None], bytes]] = {
-    CompressionType.NONE: _compress_none,
-    CompressionType.GZIP: _compress_gzip,
-    CompressionType.SNAPPY: _compress_snappy,
-    CompressionType.LZ4: _compress_lz4,
-    CompressionType.ZSTD: _compress_zstd,
+class _Codec:
+    """A codec's functions, and the largest payload that it decompresses on the event loop."""
+
+    def __init__(
+        self,
+        encode: Callable[[Buffer, int | None], bytes],
+        decode: Callable[[memoryview, _Output], None],
+        *,
+        inline_input_kib: int,
+        inline_output_kib: int,
+    ) -> None:
+        self.encode = encode
+        self.decode = decode
+        self.max_inline_input_bytes = inline_input_kib * 1024
+        self.max_inline_output_bytes = inline_output_kib * 1024
+
+
+# The output limits allow about 0.5 ms for JSON records. The input limits bound the blocks that a library iterates over
+# internally, which are most expensive in gzip. For lz4, which rarely declares a size, the input limit usually decides.
+_CODECS: Final[dict[int, _Codec]] = {
+    CompressionType.NONE: _Codec(_compress_none, _decompress_none, inline_input_kib=1024, inline_output_kib=1024),
+    CompressionType.GZIP: _Codec(_compress_gzip, _decompress_gzip, inline_input_kib=32, inline_output_kib=256),
+    CompressionType.SNAPPY: _Codec(_compress_snappy, _decompress_snappy, inline_input_kib=512, inline_output_kib=512),
+    CompressionType.LZ4: _Codec(_compress_lz4, _decompress_lz4, inline_input_kib=256, inline_output_kib=1024),
+    CompressionType.ZSTD: _Codec(_compress_zstd, _decompress_zstd, inline_input_kib=512, inline_output_kib=512),
 }
-
-_DECODERS: dict[int, Callable[[Buffer, int], Iterator[bytes]]] = {
-    CompressionType.NONE: _decompress_none,
-    CompressionType.GZIP: _decompress_gzip,
-    CompressionType.SNAPPY: _decompress_snappy,
-    CompressionType.LZ4: _decompress_lz4,
-    CompressionType.ZSTD: _decompress_zstd,
-}
-
-
-class FastPathDecompressor:
-    """Decompresses small payloads at a CPU cost low enough for the event loop thread.
-
-    Decoder contexts are reused between batches, so instances are not thread-safe.
-    """
-
-    __slots__ = ("_lz4", "_lz4_context", "_methods", "_zstd", "_zstd_decoder")
-
-    def __init__(self) -> None:
-        # Each library is imported when its codec is first used.
-        self._lz4: Any = None
-        self._lz4_context: Any = None
-        self._zstd: Any = None
-        self._zstd_decoder: Any = None
-        self._methods: dict[int, Callable[[memoryview, int], bytes | None]] = {
-            int(CompressionType.GZIP): self._try_gzip,
-            int(CompressionType.SNAPPY): self._try_snappy,
-            int(CompressionType.LZ4): self._try_lz4,
-            int(CompressionType.ZSTD): self._try_zstd,
-        }
-
-    def try_decompress(self, codec: int, data: memoryview, max_size: int) -> bytes | None:
-        """Decompress a payload if it is cheap to do so.
-
-        Args:
-            codec: CompressionType ID.
-            data: Compressed payload.
-            max_size: Limit in bytes on both the input and the output.
-
-        Returns:
-            The records, or None if the payload is too large, is corrupt, has too many blocks, or consists of several
-            gzip members or several frames. After None, the caller should use `decompress`, which handles every valid
-            payload and raises for an invalid one.
-        """
-        method = self._methods.get(codec)
-        if method is None or len(data) > max_size:
-            return None
-        decompressed = method(data, max_size)
-        return decompressed if decompressed is not None and len(decompressed) <= max_size else None
-
-    def _try_gzip(self, data: memoryview, max_size: int) -> bytes | None:
-        decoder = zlib.decompressobj(31)
-        try:
-            decompressed = decoder.decompress(data, max_size + 1)
-        except zlib.error:
-            return None
-        return decompressed if decoder.eof and not decoder.unused_data else None
-
-    def _try_snappy(self, data: memoryview, max_size: int) -> bytes | None:
-        chunks: list[bytes] = []
-        remaining_bytes = max_size
-        try:
-            for block in _iter_snappy_blocks(data):
-                if len(chunks) == _BOUNDED_DECOMPRESSOR_MAX_BLOCKS:
-                    return None
-                chunk = _decompress_snappy_block(block, remaining_bytes)
-                remaining_bytes -= len(chunk)
-                chunks.append(chunk)
-        except (CorruptBatch, DecompressedTooLarge):
-            return None
-        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
-
-    def _try_lz4(self, data: memoryview, max_size: int) -> bytes | None:
-        header = data[:_LZ4_MIN_HEADER_SIZE].tobytes()
-        if not _is_supported_lz4_frame(header) or header[5] > _LZ4_MAX_BLOCK_DESCRIPTOR:
-            return None
-        if self._lz4 is None:
-            import lz4.frame
-
-            self._lz4 = lz4.frame
-        context = self._lz4_context or self._lz4.create_decompression_context()
-        self._lz4_context = None  # the context is reusable only after a complete frame
-        try:
-            decompressed, consumed_bytes, is_complete = self._lz4.decompress_chunk(context, data, max_size + 1)
-        except RuntimeError:
-            return None
-        if not is_complete:
-            return None
-        self._lz4_context = context
-        return decompressed if consumed_bytes == len(data) else None
-
-    def _try_zstd(self, data: memoryview, max_size: int) -> bytes | None:
-        if self._zstd is None:
-            import zstandard
-
-            self._zstd = zstandard
-            self._zstd_decoder = zstandard.ZstdDecompressor()
-        try:
-            end, block_count = _scan_zstd_frame(data, 0, _BOUNDED_DECOMPRESSOR_MAX_BLOCKS)
-            if end != len(data) or self._zstd.frame_content_size(data) > max_size:
-                return None
-            max_output_size = max(min(block_count * ZSTD_MAX_BLOCK_SIZE, max_size), _ZSTD_MIN_OUTPUT_SIZE)
-            decompressed: bytes = self._zstd_decoder.decompress(
-                data, max_output_size=max_output_size, allow_extra_data=False
-            )
-        except (self._zstd.ZstdError, CorruptBatch):
-            return None
-        return decompressed

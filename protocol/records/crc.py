@@ -14,8 +14,11 @@ _EXTENSION = "_crc32c"
 class Checksum(Protocol):
     """Signature of the CRC-32C function."""
 
-    def __call__(self, data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
-        """Return the CRC of `data`, continuing from the running CRC `value`."""
+    def __call__(self, data: bytes | bytearray | memoryview, value: int = 0, gil_release_mode: int = -1, /) -> int:
+        """Return the CRC of `data`, continuing from the running CRC `value`.
+
+        The GIL is released for 32 KiB or more, unless `gil_release_mode` is 0.
+        """
         ...
 
 

@@ -7,6 +7,7 @@ can therefore neither overflow `i64` nor become a negative index.
 from __future__ import annotations
 
 import time
+from io import BytesIO
 from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.records import Buffer
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 MAX_INLINE_ITEMS: Final = 40_000
 """Number of records plus headers that are scanned on the event loop, or in a thread between releases of the GIL."""
 _MIN_RECORD_SIZE: Final = 7
+_COPY_CHUNK_SIZE: Final = 2 * 1024 * 1024
 _COPY_THRESHOLD_BYTES_PER_RECORD: Final = 8192
 """Below this average size, copying the records to `bytes` costs less than indexing another type of buffer."""
 
@@ -43,7 +45,7 @@ def scan_records(data: Buffer, count: i64, position: i64 = 0, inline: bool = Fal
     if count * _MIN_RECORD_SIZE > size - position:
         raise InvalidBatch(f"{count} records cannot fit in {size - position} bytes")
     if not isinstance(data, bytes) and size < count * _COPY_THRESHOLD_BYTES_PER_RECORD:
-        data = bytes(data)
+        data = _copy(data)
     try:
         return _scan(data, count, position, size, inline)
     except IndexError:
@@ -108,6 +110,17 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
     if position < size:
         raise InvalidBatch(f"{size - position} bytes follow the last record")
     return min_timestamp_delta, max_timestamp_delta, first_null_key_index
+
+
+def _copy(data: bytearray | memoryview) -> bytes:
+    """Copy a buffer without holding the GIL for long."""
+    if len(data) <= _COPY_CHUNK_SIZE:
+        return data.tobytes() if isinstance(data, memoryview) else bytes(data)
+    copy = BytesIO()
+    for start in range(0, len(data), _COPY_CHUNK_SIZE):
+        copy.write(memoryview(data)[start : start + _COPY_CHUNK_SIZE])
+        _release_gil()
+    return copy.getvalue()
 
 
 def _release_gil() -> i64:

@@ -50,6 +50,7 @@ MODULES = (
     "odradek.protocol.fast.produce",
     "odradek.protocol.headers",
     "odradek.protocol.records.batch",
+    "odradek.protocol.records.compression",
     "odradek.protocol.records.errors",
     "odradek.protocol.records.keys",
     "odradek.protocol.records.scan",

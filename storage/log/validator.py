@@ -42,8 +42,9 @@ from odradek.protocol.records.builder import assemble_batch
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, CompressionType, compress, decompress
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
+from odradek.protocol.records.errors import InlineLimitExceeded as InlineLimitExceeded
 from odradek.protocol.records.record import iter_uncompressed_records
-from odradek.protocol.records.scan import max_record_body_size, scan_records
+from odradek.protocol.records.scan import MAX_INLINE_ITEMS, max_record_body_size, scan_records
 from odradek.storage.errors import (
     ChecksumMismatch,
     CorruptRecord,
@@ -64,8 +65,9 @@ _MAX_INT64: Final = (1 << 63) - 1
 _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
 _DECOMPRESSED_SIZE_FACTOR: Final = 4
 """A batch may always decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
-_COPY_THRESHOLD_BYTES: Final = 4096
-"""Batches below this size are copied to bytes, which is cheaper than slicing views of the request buffer."""
+_MAX_INLINE_BYTES: Final = 2 * 1024 * 1024
+_MAX_INLINE_SLOW_PATH_BYTES: Final = 4096
+"""Largest records that are compressed, or decoded to collect per-record errors, on the event loop."""
 _MAX_RECORD_ERRORS: Final = 1000
 """Maximum record errors reported per batch, to bound the response size."""
 
@@ -77,13 +79,10 @@ _CODECS: Final = {
     "zstd": CompressionType.ZSTD,
 }
 _LENGTH_OFFSET: Final = 8
+_CRC_DATA: Final = slice(CRC_DATA_START, None)
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
-
-
-class InlineLimitExceeded(Exception):
-    """The batch must be validated in an executor."""
 
 
 class ValidatedBatch(NamedTuple):
@@ -94,15 +93,6 @@ class ValidatedBatch(NamedTuple):
     """The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place)."""
 
 
-def has_broker_side_compression(config: LogConfig) -> bool:
-    """Return whether the broker compresses uncompressed batches under this config.
-
-    Args:
-        config: The log config. Only compression.type is used.
-    """
-    return config.compression_type not in ("producer", "uncompressed")
-
-
 def validate(
     records: Buffer,
     *,
@@ -110,7 +100,6 @@ def validate(
     now_ms: int,
     origin: AppendOrigin = _CLIENT,
     request_version: int = UNRESTRICTED_PRODUCE_VERSION,
-    decompressed: Buffer | None = None,
     inline: bool = False,
 ) -> ValidatedBatch:
     """Validate one batch for a leader append. CPU-bound. On error the buffer is unchanged.
@@ -122,8 +111,8 @@ def validate(
         now_ms: Current time in epoch milliseconds.
         origin: Source of the batch, which determines the checks.
         request_version: Produce request version.
-        decompressed: The decompressed records, if the caller already has them.
-        inline: Whether the caller is the event loop.
+        inline: Whether the caller is the event loop. Limits the work to about 0.5 ms, or a few milliseconds for hostile
+            input. Otherwise, long work releases the GIL.
 
     Returns:
         The final header, and a new buffer if the batch was copied or recompressed.
@@ -134,6 +123,7 @@ def validate(
         CorruptRecord: The CRC, size or compressed payload is invalid.
         RecordTooLarge: The batch exceeds max.message.bytes.
         UnsupportedCompression: The request version does not support the codec.
+        InlineLimitExceeded: `inline` is set and the batch needs more work. Call again in an executor, without `inline`.
     """
     size = len(records)
     if size < HEADER_SIZE:
@@ -157,8 +147,6 @@ def validate(
     if magic != MAGIC_V2 or length + LOG_OVERHEAD != size:
         _reject_framing(magic, length, size)
     codec = attributes & CODEC_MASK
-    if inline and (codec or has_broker_side_compression(config)):
-        raise InlineLimitExceeded
     if codec >= _ZSTD:
         _check_codec(codec, request_version)
     is_client = origin is _CLIENT
@@ -166,28 +154,32 @@ def validate(
         raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {base_offset}")
     if size > config.max_message_bytes and (is_client or origin not in _UNCHECKED_ORIGINS):
         raise RecordTooLarge(size, config.max_message_bytes)
-    if size < _COPY_THRESHOLD_BYTES:
-        data: Buffer = bytes(records)
-        computed_crc = crc32c(data[CRC_DATA_START:])
-    else:
-        data = records
-        computed_crc = crc32c(memoryview(records)[CRC_DATA_START:])
-    if computed_crc != crc:
+    target_codec = codec
+    if config.compression_type != "producer" and not attributes & CONTROL_BIT:
+        target_codec = _CODECS[config.compression_type]
+    max_inline_bytes = _MAX_INLINE_SLOW_PATH_BYTES if target_codec and target_codec != codec else _MAX_INLINE_BYTES
+    if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
+        raise InlineLimitExceeded
+    view = records if isinstance(records, memoryview) else memoryview(records)
+    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != crc:
         raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
         return _accept_unchanged(header)
     if count != last_offset_delta + 1 or count <= 0 or attributes & CONTROL_BIT or (producer_id >= 0 and sequence < 0):
         _check_header(header, is_client)
 
-    if codec:
-        data = _decompress_records(codec, memoryview(data)[HEADER_SIZE:], header, config, decompressed)
+    data = _decompress_records(codec, view[HEADER_SIZE:], header, config, inline) if codec else records
+    if inline and len(data) > max_inline_bytes:
+        raise InlineLimitExceeded
     records_start = 0 if codec else HEADER_SIZE
     try:
-        min_timestamp_delta, max_timestamp_delta, first_null_key_index = scan_records(data, count, records_start)
+        min_timestamp_delta, max_timestamp_delta, first_null_key_index = scan_records(
+            data, count, records_start, inline
+        )
     except InvalidBatch as error:
         raise InvalidRecord(f"Record batch is malformed: {error}") from error
     if first_null_key_index >= 0 and config.is_compact and not attributes & CONTROL_BIT:
-        _reject_records(header, data, records_start, config, now_ms)
+        _reject_records(header, data, records_start, config, now_ms, inline)
     if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
         # In a batch flagged LogAppendTime, the header's max timestamp applies to every record. A topic with scheduled
         # delivery, where timestamps are delivery times, ignores the flag.
@@ -199,23 +191,22 @@ def validate(
             or latest_timestamp - now_ms > config.message_timestamp_after_max_ms
             or (attributes & LOG_APPEND_TIME_BIT and latest_timestamp == NO_TIMESTAMP)
         ):
-            _check_timestamps(header, data, records_start, config, now_ms, base_timestamp + min_timestamp_delta)
+            _check_timestamps(header, data, records_start, config, now_ms, inline, base_timestamp + min_timestamp_delta)
         max_timestamp = latest_timestamp if latest_timestamp > NO_TIMESTAMP else NO_TIMESTAMP
         if max_timestamp > _MAX_INT64:
             raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         stored_attributes = attributes & ~LOG_APPEND_TIME_BIT
     else:
         if attributes & LOG_APPEND_TIME_BIT and is_client:
-            _reject_records(header, data, records_start, config, now_ms)
+            _reject_records(header, data, records_start, config, now_ms, inline)
         max_timestamp = now_ms
         stored_attributes = attributes | LOG_APPEND_TIME_BIT
 
-    if config.compression_type != "producer" and not attributes & CONTROL_BIT:
-        target_codec = _CODECS[config.compression_type]
-        if target_codec != codec:
-            return _recompress(
-                header, memoryview(data)[records_start:], config, target_codec, stored_attributes, max_timestamp
-            )
+    if target_codec != codec:
+        record_bytes = memoryview(data)[records_start:]
+        return _recompress(
+            header, record_bytes, config, CompressionType(target_codec), stored_attributes, max_timestamp
+        )
     if max_timestamp == header.max_timestamp and stored_attributes == attributes:
         return _accept_unchanged(header)
     return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
@@ -287,18 +278,13 @@ def max_decompressed_size(config: LogConfig) -> int:
     return max(MAX_DECOMPRESSED_BYTES, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
 
 
-def _decompress_records(
-    codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, decompressed: Buffer | None
-) -> Buffer:
+def _decompress_records(codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inline: bool) -> bytes:
     """Decompress the records, enforcing the batch limit and the optional per-record limit."""
     max_size = max_decompressed_size(config)
     if config.compression_type == "uncompressed":
         max_size = config.max_message_bytes  # anything larger could not be stored
     try:
-        if decompressed is not None and len(decompressed) <= max_size:
-            record_bytes = decompressed
-        else:
-            record_bytes = decompress(codec, payload, max_size=max_size)
+        record_bytes = decompress(codec, payload, max_size=max_size, inline=inline)
     except CorruptBatch as error:
         raise CorruptRecord(f"Record batch is corrupt: {error}") from error
     except DecompressedTooLarge as size_error:
@@ -319,7 +305,13 @@ def _decompress_records(
 
 
 def _check_timestamps(
-    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int, min_timestamp: int
+    header: BatchHeader,
+    data: Buffer,
+    records_start: int,
+    config: LogConfig,
+    now_ms: int,
+    inline: bool,
+    min_timestamp: int,
 ) -> None:
     """Check each record's timestamp after the batch's minimum or maximum was found to be out of range.
 
@@ -331,12 +323,14 @@ def _check_timestamps(
         if min_timestamp < -_MAX_INT64 - 1:
             raise InvalidRecord(_TIMESTAMP_OVERFLOW_MESSAGE)
         return
-    if _collect_record_errors(header, data, records_start, config, now_ms)[0]:
-        _reject_records(header, data, records_start, config, now_ms)
+    if _collect_record_errors(header, data, records_start, config, now_ms, inline)[0]:
+        _reject_records(header, data, records_start, config, now_ms, inline)
 
 
-def _reject_records(header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int) -> NoReturn:
-    errors, has_timestamp_error = _collect_record_errors(header, data, records_start, config, now_ms)
+def _reject_records(
+    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int, inline: bool
+) -> NoReturn:
+    errors, has_timestamp_error = _collect_record_errors(header, data, records_start, config, now_ms, inline)
     assert errors, "expected at least one record error"
     if has_timestamp_error:
         raise InvalidTimestamp("One or more records have been rejected due to invalid timestamp", errors)
@@ -349,9 +343,11 @@ def _reject_records(header: BatchHeader, data: Buffer, records_start: int, confi
 
 
 def _collect_record_errors(
-    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int
+    header: BatchHeader, data: Buffer, records_start: int, config: LogConfig, now_ms: int, inline: bool
 ) -> tuple[list[RecordError], bool]:
     """Return the per-record errors and whether any of them is a timestamp error."""
+    if inline and len(data) > _MAX_INLINE_SLOW_PATH_BYTES:
+        raise InlineLimitExceeded
     is_compact = config.is_compact
     is_create_time = not config.is_log_append_time
     has_append_time = bool(header.attributes & LOG_APPEND_TIME_BIT)

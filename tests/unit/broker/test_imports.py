@@ -21,6 +21,7 @@ LAZY_MODULES = (
     # Loaded by the first batch or regular expression that needs them.
     "snappy",
     "lz4",
+    "zlib_ng",
     "zstandard",
     "re2",
     # Only the C extension is loaded, without its package.

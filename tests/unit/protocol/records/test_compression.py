@@ -175,3 +175,23 @@ def test_compression_levels_round_trip(codec, levels):
 def test_a_high_zstd_level_compresses_better():
     words = b" ".join(b"word%d" % (number * number % 9973) for number in range(20_000))
     assert len(compress(CompressionType.ZSTD, words, 22)) < len(compress(CompressionType.ZSTD, words, 1))
+
+
+def test_zstd_frame_with_content_that_it_declares_empty_is_corrupt():
+    with pytest.raises(CorruptBatch):
+        decompress(CompressionType.ZSTD, b"\x28\xb5\x2f\xfd\x20\x00" + b"\x09\x00\x00x")
+
+
+def test_gzip_agrees_with_zlib_on_damaged_payloads():
+    """Java consumers use zlib."""
+    valid = gzip.compress(TEXT[:600], mtime=0)
+    for position in range(min(len(valid), 60)):
+        for byte in range(256):
+            payload = valid[:position] + bytes((byte,)) + valid[position + 1 :]
+            try:
+                expected = zlib.decompress(payload, 31)
+            except zlib.error:
+                with pytest.raises(CorruptBatch):
+                    decompress(CompressionType.GZIP, payload)
+            else:
+                assert decompress(CompressionType.GZIP, payload) == expected

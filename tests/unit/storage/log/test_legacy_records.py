@@ -4,12 +4,10 @@ import os
 import struct
 
 import pytest
-import xxhash
 
 from odradek.config.views import LogConfig
 from odradek.protocol.records.compression import (
     CompressionType,
-    _xxh32_short,
     compress,
     decompress,
     fix_lz4_header_checksum,
@@ -81,12 +79,6 @@ def test_decodes_java_message_sets(magic, codec, has_append_time):
     headers = [parse_header_any_magic(message, 0) for message in messages]
     assert max(header.max_timestamp for header in headers) == max(times)
     assert [header.last_offset for header in headers] == ([100, 101, 102] if codec == "none" else [102])
-
-
-@pytest.mark.parametrize("size", range(16))
-def test_lz4_header_checksum_matches_xxhash(size):
-    data = bytes(range(100, 100 + size))
-    assert _xxh32_short(data) == xxhash.xxh32(data, seed=0).intdigest()
 
 
 @pytest.mark.parametrize("has_content_size", [False, True])

@@ -21,7 +21,7 @@ from odradek.storage.errors import (
     RecordTooLarge,
     UnsupportedCompression,
 )
-from odradek.storage.log.validator import validate
+from odradek.storage.log.validator import InlineLimitExceeded, validate
 from odradek.storage.types import AppendOrigin
 
 NOW = 1700000000000
@@ -352,3 +352,39 @@ def test_timestamp_overflowing_int64_is_invalid():
 
 def test_result_header_is_batch_header():
     assert isinstance(accept(make_batch()).header, BatchHeader)
+
+
+@pytest.mark.parametrize("codec", CompressionType)
+def test_ordinary_batch_is_validated_inline(codec):
+    count = 500 if codec else 8000
+    batch = build_batch([(b"key", bytes(100), [("h", b"v")] * 3)] * count, timestamp=NOW, codec=codec)
+    assert accept(batch, inline=True) == (parse_header(batch), None)
+
+
+@pytest.mark.parametrize(
+    ("records", "codec", "compression_type"),
+    [
+        *[
+            pytest.param([(b"k", bytes(3 << 20))], codec, "producer", id=f"large {codec.name}")
+            for codec in CompressionType
+        ],
+        pytest.param([(b"k", None)] * 50_000, 0, "producer", id="records"),
+        pytest.param([(b"k", None), (b"k", None, [("", None)] * 50_000)], 0, "producer", id="headers"),
+        pytest.param([(b"k", bytes(5000))], 0, "gzip", id="compression"),
+        pytest.param([(b"k", bytes(5000))], CompressionType.LZ4, "gzip", id="recompression"),
+    ],
+)
+def test_expensive_batch_is_unchanged_inline_and_accepted_in_executor(records, codec, compression_type):
+    batch = build_batch(records, timestamp=NOW - 1, codec=codec)
+    config = LogConfig(
+        max_message_bytes=4 << 20, compression_type=compression_type, message_timestamp_type="LogAppendTime"
+    )
+    assert_rejected(InlineLimitExceeded, batch, config, inline=True)
+    assert accept(batch, config).header.max_timestamp == NOW
+
+
+@pytest.mark.parametrize(("count", "inline_error"), [(3, InvalidTimestamp), (2000, InlineLimitExceeded)])
+def test_record_errors_are_collected_inline_only_for_small_batches(count, inline_error):
+    batch = make_batch(*[b"v"] * count, timestamp=NOW + 2 * HOUR)
+    assert_rejected(inline_error, batch, inline=True)
+    assert_rejected(InvalidTimestamp, batch)

@@ -1,4 +1,4 @@
-"""FastPathDecompressor either matches `decompress` or returns None, at a bounded cost."""
+"""Inline decompression either matches unrestricted decompression or stops, at a bounded cost."""
 
 import gzip
 import time
@@ -10,12 +10,20 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.protocol.records.compression import CompressionType, FastPathDecompressor, compress, decompress
+from odradek.protocol.records.compression import CompressionType, compress, decompress
+from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded
 from tests.unit.protocol.records.test_decompression_bombs import BOMBS, xerial
 
 KIB = 1024
 MAX_SIZE = 256 * KIB
 CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
+
+
+def try_decompress(codec: int, payload: memoryview, max_size: int) -> bytes | None:
+    try:
+        return decompress(codec, payload, max_size=max_size, inline=True)
+    except InlineLimitExceeded:
+        return None
 
 
 @given(
@@ -28,8 +36,8 @@ CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, Com
 def test_round_trip_within_limit_else_none(codec: CompressionType, piece: bytes, count: int, max_size: int) -> None:
     data = piece * count
     payload = compress(codec, data)
-    section = FastPathDecompressor().try_decompress(codec, memoryview(payload), max_size)
-    assert section == (data if max(len(data), len(payload)) <= max_size else None)
+    section = try_decompress(codec, memoryview(payload), max_size)
+    assert section == (data if len(data) <= max_size else None)
 
 
 @given(st.sampled_from(CODECS), st.binary(min_size=1, max_size=300), st.data())
@@ -46,26 +54,30 @@ def test_corrupt_payload_matches_decompress_or_returns_none(
         del payload[position:]
     else:
         payload += draw.draw(st.one_of(st.binary(min_size=1, max_size=9), st.just(bytes(payload))))
-    decompressor = FastPathDecompressor()
-    section = decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE)
-    if section is not None:
-        assert section == decompress(codec, payload)
+    try:
+        section = try_decompress(codec, memoryview(payload), MAX_SIZE)
+    except CorruptBatch:
+        with pytest.raises(CorruptBatch):
+            decompress(codec, payload)
+    else:
+        assert section is None or section == decompress(codec, payload)
     whole = compress(codec, b"after")
-    assert decompressor.try_decompress(codec, memoryview(whole), MAX_SIZE) == b"after", (
-        "decoder state leaked into the next payload"
-    )
+    assert try_decompress(codec, memoryview(whole), MAX_SIZE) == b"after", "decoder state leaked into the next payload"
 
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_size_limit_is_exact(codec: CompressionType) -> None:
     data = bytes(range(256)) * 1024
     payload = memoryview(compress(codec, data))
-    assert FastPathDecompressor().try_decompress(codec, payload, len(data)) == data
-    assert FastPathDecompressor().try_decompress(codec, payload, len(data) - 1) is None
+    assert try_decompress(codec, payload, len(data)) == data
+    assert try_decompress(codec, payload, len(data) - 1) is None
 
 
-def test_unknown_codec_returns_none() -> None:
-    assert FastPathDecompressor().try_decompress(7, memoryview(b"whatever"), MAX_SIZE) is None
+def test_small_lz4_frame_that_declares_large_blocks_is_inline() -> None:
+    encoder = lz4.frame.LZ4FrameCompressor(lz4.frame.BLOCKSIZE_MAX4MB, block_linked=False, content_checksum=True)
+    payload = encoder.begin() + encoder.compress(b"text" * 100) + encoder.flush()
+    assert payload[5] == 0x70
+    assert decompress(CompressionType.LZ4, payload, inline=True) == b"text" * 100
 
 
 EXPENSIVE_PAYLOADS = {
@@ -83,18 +95,17 @@ EXPENSIVE_PAYLOADS = {
 @pytest.mark.parametrize("bomb", EXPENSIVE_PAYLOADS)
 def test_expensive_payload_returns_none(bomb: str) -> None:
     codec, payload = EXPENSIVE_PAYLOADS[bomb]
-    assert FastPathDecompressor().try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+    assert try_decompress(codec, memoryview(payload), MAX_SIZE) is None
 
 
 @pytest.mark.parametrize("bomb", [*BOMBS, *EXPENSIVE_PAYLOADS])
 def test_bomb_uses_bounded_time_and_memory(bomb: str) -> None:
     codec, payload = EXPENSIVE_PAYLOADS[bomb] if bomb in EXPENSIVE_PAYLOADS else (BOMBS[bomb][0], BOMBS[bomb][1]())
     payload = payload[: 1024 * KIB]
-    decompressor = FastPathDecompressor()
-    decompressor.try_decompress(codec, memoryview(compress(codec, b"loads the module")), MAX_SIZE)
+    try_decompress(codec, memoryview(compress(codec, b"loads the module")), MAX_SIZE)
     tracemalloc.start()
     try:
-        assert decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+        assert try_decompress(codec, memoryview(payload), MAX_SIZE) is None
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -102,7 +113,7 @@ def test_bomb_uses_bounded_time_and_memory(bomb: str) -> None:
     durations = []
     for _ in range(3):
         start_time = time.thread_time()
-        decompressor.try_decompress(codec, memoryview(payload), MAX_SIZE)
+        try_decompress(codec, memoryview(payload), MAX_SIZE)
         durations.append(time.thread_time() - start_time)
     # The general decoder takes at least 100 ms for each of these payloads.
     assert min(durations) < 0.02
