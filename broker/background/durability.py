@@ -203,7 +203,7 @@ class LogFlusher:
         pending.target_offset = max(pending.target_offset, target_offset)
 
     async def flush(self, partition: Partition) -> None:
-        """Flush up to the log end offset and wait until the flush succeeds or fails."""
+        """Flush all batches and indexes, and wait until the flush succeeds or fails."""
         self.request_flush(partition, partition.log.log_end_offset)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pending[partition].waiters.append(waiter)
@@ -269,7 +269,7 @@ class LogFlusher:
                 target_offset, pending.target_offset = pending.target_offset, NO_FLUSH_REQUESTED
                 waiters, pending.waiters = pending.waiters, []
                 try:
-                    await self._flush(partition, target_offset)
+                    await self._flush(partition, target_offset, may_skip_indexes=not waiters)
                 finally:
                     _complete_waiters(waiters)
         except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
@@ -281,14 +281,14 @@ class LogFlusher:
         if not partition.log.is_closed:
             self.schedule_timed_flush(partition)
 
-    async def _flush(self, partition: Partition, target_offset: int) -> None:
+    async def _flush(self, partition: Partition, target_offset: int, *, may_skip_indexes: bool) -> None:
         log = partition.log
         with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
             await partition.durability.wait_until_written(target_offset)
         if log.is_closed:
             return
         try:
-            plan = log.durability.plan_flush(target_offset)
+            plan = log.durability.plan_flush(target_offset, may_skip_indexes=may_skip_indexes)
         except StorageFailure as failure:
             partition.fail_log_dir(failure)
             return

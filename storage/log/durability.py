@@ -7,6 +7,9 @@ keeps them open), so the log stays usable while it runs.
 A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
 the recovery point advance.
 
+A flush that producers wait for may skip the active segment's indexes, which saves two of three fsyncs. The checkpointed
+recovery point then stays behind until a full flush, so recovery rebuilds those indexes from the `.log`.
+
 A writeback fsyncs the active `.log` whenever a configured number of bytes (the writeback window) has been appended, so
 that dirty pages do not build up. It does not cover indexes or directory entries and so does not move the recovery
 point. It is not used with direct I/O or for logs that flush on every append.
@@ -42,6 +45,7 @@ class FlushPlan:
         target_offset: The recovery point after a successful flush.
         segment_sizes: Each flushed segment and the size of its `.log` in bytes.
         epoch_checkpoint: The leader epoch checkpoint to write, or None if it is up to date.
+        skips_indexes: Whether `files` omits the active segment's indexes.
     """
 
     __slots__ = (
@@ -51,6 +55,7 @@ class FlushPlan:
         "_paths_to_sync",
         "epoch_checkpoint",
         "segment_sizes",
+        "skips_indexes",
         "target_offset",
     )
 
@@ -64,6 +69,7 @@ class FlushPlan:
         target_offset: int,
         segment_sizes: list[tuple[LogSegment, int]],
         epoch_checkpoint: EpochCheckpointWrite | None,
+        skips_indexes: bool,
     ) -> None:
         for file in files:
             file.pin()
@@ -74,6 +80,7 @@ class FlushPlan:
         self.target_offset = target_offset
         self.segment_sizes = segment_sizes
         self.epoch_checkpoint = epoch_checkpoint
+        self.skips_indexes = skips_indexes
 
     def run(self) -> None:
         """Fsync the files, write the epoch checkpoint and fsync the directories, from any thread.
@@ -182,12 +189,17 @@ class LogDurability:
         self._state.on_writeback_due = on_writeback_due
 
     @property
+    def fully_flushed_offset(self) -> int:
+        """The offset below which both the batches and their index entries are durable."""
+        return min(self._state.offsets.recovery_point, self._state.unsynced_index_offset)
+
+    @property
     def has_unflushed_data(self) -> bool:
         """Whether any data, leader epochs or directory entries need a flush."""
         state = self._state
         offsets = state.offsets
         return (
-            offsets.recovery_point < offsets.log_end_offset
+            self.fully_flushed_offset < offsets.log_end_offset
             or state.is_dir_dirty
             or state.epochs.needs_flush(offsets.log_end_offset)
         )
@@ -224,12 +236,13 @@ class LogDurability:
             return None
         return min(max(state.last_flush_ms + interval_ms - now_ms, 0), interval_ms)  # the clock may be set back
 
-    def plan_flush(self, up_to_offset: int | None = None) -> FlushPlan | None:
+    def plan_flush(self, up_to_offset: int | None = None, *, may_skip_indexes: bool = False) -> FlushPlan | None:
         """Plan a flush.
 
         Args:
             up_to_offset: Exclusive offset that must become durable, or None for everything. The active segment is
                 skipped if sealed segments cover this offset.
+            may_skip_indexes: Sync only the `.log` if nothing but the active segment needs a flush.
 
         Returns:
             A plan to run and then pass to `on_flush_completed` or `on_flush_failed`, or None if nothing is dirty.
@@ -238,7 +251,13 @@ class LogDurability:
             StorageFailure: A file cannot be opened.
         """
         state = self._state
-        recovery_point, target_offset = state.offsets.recovery_point, state.written_end_offset
+        skips_indexes = (
+            may_skip_indexes
+            and not state.is_dir_dirty
+            and self.fully_flushed_offset >= state.segments.active.base_offset
+        )
+        recovery_point = state.offsets.recovery_point if skips_indexes else self.fully_flushed_offset
+        target_offset = state.written_end_offset
         if up_to_offset is not None and up_to_offset <= state.segments.active.base_offset < target_offset:
             target_offset = state.segments.active.base_offset
         has_unsaved_epochs = state.epochs.needs_flush(target_offset)
@@ -251,7 +270,7 @@ class LogDurability:
             for segment in state.segments.overlapping(recovery_point, target_offset):
                 segment_sizes.append((segment, segment.log.size))
                 if segment.is_active:
-                    files = segment.files_to_flush()
+                    files = [segment.log.open()] if skips_indexes else segment.files_to_flush()
                 else:
                     paths_to_sync += segment.file_paths()
         except OSError as error:
@@ -268,6 +287,7 @@ class LogDurability:
             target_offset=target_offset,
             segment_sizes=segment_sizes,
             epoch_checkpoint=epoch_checkpoint,
+            skips_indexes=skips_indexes,
         )
         state.unsynced_files.clear()
         # Files created from now on belong to the next plan.
@@ -291,6 +311,11 @@ class LogDurability:
         plan.release()
         if plan.epoch_checkpoint is not None:
             state.epochs.on_saved(plan.epoch_checkpoint)
+        # Before the recovery point moves, because another thread may be reading both offsets for a checkpoint.
+        if plan.skips_indexes:
+            state.unsynced_index_offset = self.fully_flushed_offset
+        elif plan.target_offset >= state.offsets.recovery_point:
+            state.unsynced_index_offset = LONG_MAX
         state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
         state.last_flush_ms = state.clock.now_ms()
         state.stats.flushes += 1

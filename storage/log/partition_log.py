@@ -250,9 +250,10 @@ class PartitionLog:
     def recovery_point_to_checkpoint(self) -> int:
         """The recovery point to write to the checkpoint file. Thread-safe.
 
-        For a future log, it is capped at the offset passed to `mark_for_recopy_from`.
+        It is capped at the first unsynced index entry and, for a future log, at the offset passed to
+        `mark_for_recopy_from`.
         """
-        recovery_point, recopy_offset = self._offsets.recovery_point, self._state.recopy_from_offset
+        recovery_point, recopy_offset = self.durability.fully_flushed_offset, self._state.recopy_from_offset
         return recovery_point if recopy_offset is None else min(recovery_point, recopy_offset)
 
     @property

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from odradek.config.views import LogConfig
+from odradek.config.views import LONG_MAX, LogConfig
 from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
@@ -52,6 +52,7 @@ class LogState(LocalLog):
         "saved_delivery_watermark",
         "topic_id",
         "unsynced_files",
+        "unsynced_index_offset",
         "warned_segment_base_offset",
     )
 
@@ -80,6 +81,7 @@ class LogState(LocalLog):
         # The parent directory needs an fsync to make this directory durable. Set by the loader and cleared by a flush.
         self.is_parent_dir_dirty = False
         self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
+        self.unsynced_index_offset = LONG_MAX  # flushes have skipped the index entries from this offset on
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks

@@ -123,6 +123,38 @@ def test_segment_flushed_before_roll_keeps_max_timestamp(disk, is_flushed_again)
     disk.after_power_failures(assert_timestamp_lookups)
 
 
+@pytest.mark.parametrize("next_step", ["nothing", "roll", "roll and flush", "full flush"])
+def test_flush_without_indexes_keeps_records_and_aborted_transactions(disk, next_step):
+    def flush_for_producers() -> bool:
+        plan = log.durability.plan_flush(may_skip_indexes=True)
+        plan.run()
+        log.durability.on_flush_completed(plan)
+        return plan.skips_indexes
+
+    def check(recovered: PartitionLog) -> None:
+        assert recovered.log_end_offset == 3
+        result = recovered.read(0, max_bytes=1 << 20, max_offset=3, min_one_batch=True)
+        result.region.release()
+        assert recovered.transactions.collect_aborted_for_fetch(0, result) == [(7, 1)]
+
+    log = disk.open()
+    append_batches(log, 1)
+    assert not flush_for_producers(), "the new directory needs a full flush"
+    append(log, producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True)
+    append_marker(log, 7, is_abort=True)
+    assert flush_for_producers() and log.recovery_point == 3
+    if "roll" in next_step:
+        log.roll()
+    if next_step == "roll and flush":
+        assert not flush_for_producers()
+    elif next_step == "full flush":
+        log.flush()
+    disk.recovery_point = log.recovery_point_to_checkpoint
+    disk.after_power_failures(check)
+    assert disk.recovery_point == (3 if "flush" in next_step else 1)
+    assert log.durability.has_unflushed_data == ("flush" not in next_step)
+
+
 def test_roll_during_flush_is_made_durable_by_next_flush(disk):
     log = disk.open()
     append_batches(log, 3)

@@ -141,7 +141,9 @@ def flush_in_background(sim: LogSimulation) -> None:
     while (write := sim.log.direct_writes.plan()) is not None:
         write.run()
         sim.log.direct_writes.on_write_completed(write)
-    plan = sim.log.durability.plan_flush(up_to_offset=sim.rng.choice((None, sim.log.durability.sealed_end_offset)))
+    plan = sim.log.durability.plan_flush(
+        sim.rng.choice((None, sim.log.durability.sealed_end_offset)), may_skip_indexes=sim.log.log_end_offset % 3 != 0
+    )
     if plan is None:
         return
     sim.is_flushing = True
