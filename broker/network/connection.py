@@ -489,11 +489,11 @@ class Connection:
             return False
         if status is SendStatus.DRAINED:
             return True
-        if self._eof_received:
+        if self._eof_received and status is not SendStatus.YIELDED:
             self.close()  # the peer is no longer reading
             return False
         self._set_reading(False)
-        if status is SendStatus.SOCKET_FULL:
+        if status is not SendStatus.COLD:
             self._resources.loop.add_writer(self._socket, self._on_writable)
         elif self._page_load_task is None:
             self._page_load_task = self._resources.tasks.spawn(f"load-{self.id}", self._load_cold_region())

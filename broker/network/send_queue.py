@@ -18,20 +18,22 @@ import socket
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum
+from time import monotonic_ns
 from typing import Any, Final
 
 from odradek._platform import MSG_MORE, is_resident, read_resident
 from odradek.broker.network.prefetch import PageCacheLoader
+from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, read_ahead_end
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 
-MAX_COALESCE_BYTES: Final = 16 * 1024
-"""Buffers up to this size are coalesced, because a short copy is cheaper than an extra iovec."""
+MAX_COALESCE_BYTES: Final = 32 * 1024
+"""Regions up to this size are copied, which takes one system call. Using sendfile takes four, and ends a packet."""
 
-MAX_COPIED_BYTES: Final = 64 * 1024
-"""Limit on the total size of small regions copied for one response, which may cover many partitions."""
+MAX_GATHER_BYTES: Final = 256 * 1024
+"""No more buffers are added to a sendmsg call of this size. This also bounds the copies that a connection holds."""
 
-MAX_IOVECS: Final = 256
+MAX_IOVECS: Final = 128
 
 SEND_CHUNK_BYTES: Final = 1024 * 1024
 """Size of the chunks in which a region is looked up in the page cache, loaded and sent.
@@ -51,6 +53,8 @@ class SendStatus(Enum):
     SOCKET_FULL = 1
     COLD = 2
     """The next region is not in the page cache. Load it in an executor, then flush again."""
+    YIELDED = 3
+    """The time slice is used up. Flush again in a later event loop iteration."""
 
 
 class TruncatedRegionError(Exception):
@@ -84,73 +88,67 @@ class SendQueue:
 
     def add(self, buffers: Iterable[Any]) -> None:
         """Queue bytes-like objects and regions."""
-        remaining_copy_bytes = MAX_COPIED_BYTES
         for buffer in buffers:
             size = len(buffer)
-            if not size:
-                continue
-            self.size_bytes += size
-            if type(buffer) is MemoryRegion:
-                self._items.append(buffer.data)
-            elif (
-                type(buffer) is FileRegion
-                and size <= MAX_COALESCE_BYTES
-                and size <= remaining_copy_bytes
-                and not self._prefetch_ends
-            ):
-                remaining_copy_bytes -= size
-                self._items.append(_copy_if_cached(buffer))
-            else:
-                self._items.append(buffer)
+            if size:
+                self.size_bytes += size
+                self._items.append(buffer.data if isinstance(buffer, MemoryRegion) else buffer)
 
     def flush(self) -> SendStatus:
-        """Send as much as possible without blocking.
+        """Send as much as possible within one time slice, without blocking.
 
         Raises:
             OSError: The socket failed.
             TruncatedRegionError: A file is shorter than its region.
         """
         items = self._items
+        deadline_ns = monotonic_ns() + TIME_SLICE_NS
         try:
             while items:
-                if isinstance(items[0], (bytes, bytearray, memoryview)):
-                    self._send_bytes()
-                    continue
-                status = self._send_region_chunk(items[0])
-                if status is not None:
-                    return status
+                if not self._send_buffers() and not self._send_region_chunk(items[0]):
+                    return SendStatus.COLD
+                if items and monotonic_ns() >= deadline_ns:
+                    return SendStatus.YIELDED
         except (BlockingIOError, InterruptedError):
             return SendStatus.SOCKET_FULL
         return SendStatus.DRAINED
 
-    def _send_bytes(self) -> None:
+    def _send_buffers(self) -> bool:
+        """Send the leading buffers and small regions in one call. Return False if the first item needs sendfile."""
         items = self._items
-        if len(items) == 1:
-            self._discard_sent_bytes(self._socket.send(items[0]))
-            return
         iovecs: list[Any] = []
-        small_buffers: list[Any] = []
-        region_follows = False
-        for buffer in items:
+        size = 0
+        for index in range(min(len(items), MAX_IOVECS)):
+            buffer = items[index]
             if not isinstance(buffer, (bytes, bytearray, memoryview)):
-                region_follows = True
-                break
-            if len(buffer) <= MAX_COALESCE_BYTES:
-                small_buffers.append(buffer)
-                continue
-            if small_buffers:
-                iovecs.append(b"".join(small_buffers))
-                small_buffers = []
+                buffer = self._try_copy(buffer)
+                if buffer is None:
+                    break
+                items[index] = buffer
             iovecs.append(buffer)
-            if len(iovecs) >= MAX_IOVECS:
+            size += len(buffer)
+            if size >= MAX_GATHER_BYTES:
                 break
-        if small_buffers:
-            iovecs.append(b"".join(small_buffers))
-        flags = MSG_MORE if region_follows else 0
-        if len(iovecs) == 1:
-            self._discard_sent_bytes(self._socket.send(iovecs[0], flags))
-        else:
-            self._discard_sent_bytes(self._socket.sendmsg(iovecs, (), flags))
+        if not iovecs:
+            return False
+        flags = MSG_MORE if len(iovecs) < len(items) else 0
+        sock = self._socket
+        self._discard_sent_bytes(sock.send(iovecs[0], flags) if len(iovecs) == 1 else sock.sendmsg(iovecs, (), flags))
+        return True
+
+    def _try_copy(self, region: object) -> bytearray | None:
+        """If a region is small and in the page cache, release it and return a copy of its bytes."""
+        if (
+            not isinstance(region, FileRegion)
+            or region.size > MAX_COALESCE_BYTES
+            or self._region_cached_bytes  # it was loaded for sendfile, and may be partly sent
+            or (self._prefetch_ends and region.fd in self._prefetch_ends)
+        ):
+            return None
+        data = read_resident(region.fd, region.position, region.size)
+        if data is not None:
+            region.release()
+        return data
 
     def _discard_sent_bytes(self, count: int) -> None:
         """Remove `count` bytes from the head of the queue."""
@@ -165,13 +163,13 @@ class SendQueue:
             items.popleft()
             count -= size
 
-    def _send_region_chunk(self, region: Any) -> SendStatus | None:
-        """Send the next chunk of a region and return None, or return COLD if the chunk is not in the page cache."""
+    def _send_region_chunk(self, region: Any) -> bool:
+        """Send the next chunk of a region. Return False if the chunk is not in the page cache."""
         already_sent = self._region_sent_bytes
         chunk_size = min(len(region) - already_sent, SEND_CHUNK_BYTES)
         if already_sent >= self._region_cached_bytes:
             if not is_resident(region.fd, region.position + already_sent, chunk_size):
-                return SendStatus.COLD
+                return False
             if self._prefetch_ends and not already_sent:
                 self._advance_prefetch(region, self._prefetch_ends)
             self._region_cached_bytes = already_sent + chunk_size
@@ -185,7 +183,7 @@ class SendQueue:
             self._items.popleft()
             self._region_sent_bytes = self._region_cached_bytes = 0
             region.release()
-        return None
+        return True
 
     def cold_range(self) -> tuple[Any, int, int]:
         """Return the (region, file position, size) to load after a flush returned COLD."""
@@ -239,15 +237,6 @@ class SendQueue:
             release_if_region(buffer)
         self._items.clear()
         self.size_bytes = 0
-
-
-def _copy_if_cached(region: FileRegion) -> bytes | FileRegion:
-    """If the region is in the page cache, release it and return a copy of its bytes. Otherwise return the region."""
-    data = read_resident(region.fd, region.position, region.size)
-    if data is None:
-        return region
-    region.release()
-    return data
 
 
 def release_if_region(buffer: Any) -> None:

@@ -187,6 +187,7 @@ class Partition:
         self.maybe_increment_high_watermark()
         self._wake_delayed_produces()
         self._delivery_scheduler.reschedule(self)
+        self.wake_waiters()
 
     def _attach_log(self) -> None:
         """Enable transaction verification (KIP-890) on the log, and connect the log to `durability`."""
@@ -224,7 +225,7 @@ class Partition:
         self.update_fast_path_flags()
         self.durability.schedule_timed_flush()
         self._delivery_scheduler.reschedule(self)
-        if was_scheduled:
+        if was_scheduled or self.log.delivery is not None:
             self.wake_waiters()
 
     def update_fast_path_flags(self) -> None:
@@ -404,7 +405,7 @@ class Partition:
 
     def wake_waiters(self) -> None:
         """Trigger a completion check of every delayed operation that watches this partition."""
-        for waiter in self.waiters:
+        for waiter in list(self.waiters):  # a waiter may remove itself
             waiter.wake(self)
 
     def fetch_upper_bound(self, isolation_level: int) -> int:

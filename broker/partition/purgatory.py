@@ -5,8 +5,7 @@ partition that changed, and is checked in a later event loop iteration. Several 
 a single completion check.
 
 A purgatory uses one callback for all woken operations and one timer for all deadlines, and spreads large bursts over
-several iterations. Most requests use the callback-based `DelayedOperation`. Requests that are served by an asyncio task
-use `AwaitableOperation`.
+several iterations.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ class PartitionWatcher(Protocol):
         """Record that `key` has changed."""
 
 
-class PurgatoryEntry:
-    """Base class for waiting requests. Subclasses implement `try_complete` and `expire`.
+class DelayedOperation:
+    """A waiting request that completes through callbacks. Subclasses implement `try_complete` and `expire`.
 
     Args:
         purgatory: Schedules the completion checks and the timeout.
     """
 
-    __slots__ = ("_purgatory", "changed", "deadline_tick")
+    __slots__ = ("_on_error", "_on_response", "_purgatory", "changed", "deadline_tick")
 
     def __init__(self, purgatory: Purgatory) -> None:
         self._purgatory = purgatory
@@ -72,12 +71,6 @@ class PurgatoryEntry:
     def expire(self) -> None:
         """Complete the operation because its timeout has elapsed."""
         raise NotImplementedError
-
-
-class DelayedOperation(PurgatoryEntry):
-    """A waiting request that completes through callbacks and needs no task."""
-
-    __slots__ = ("_on_error", "_on_response")
 
     def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
         """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
@@ -106,63 +99,6 @@ class DelayedOperation(PurgatoryEntry):
         self._purgatory.remove(self)
 
 
-class AwaitableOperation(PurgatoryEntry):
-    """A waiting request that a task awaits. The caller must `close` it.
-
-    Args:
-        purgatory: The purgatory that the operation adds itself to.
-        loop: The running event loop.
-        wait_ms: Total timeout across all calls to `wait`.
-    """
-
-    __slots__ = ("_is_expired", "_loop", "_pending_changes", "_wakeup")
-
-    def __init__(self, purgatory: Purgatory, loop: asyncio.AbstractEventLoop, wait_ms: int) -> None:
-        super().__init__(purgatory)
-        self._loop = loop
-        self._wakeup: asyncio.Future[None] | None = None
-        self._pending_changes: set[Any] = set()  # not yet returned by take_changes
-        self._is_expired = False
-        purgatory.add(self, wait_ms)
-
-    def try_complete(self, changed: set[Any]) -> None:
-        """Record the changes and resume the task."""
-        self._pending_changes |= changed
-        self._resume_task()
-
-    def expire(self) -> None:
-        """Mark the operation as expired and resume the task."""
-        self._is_expired = True
-        self._resume_task()
-
-    def _resume_task(self) -> None:
-        future = self._wakeup
-        if future is not None and not future.done():
-            future.set_result(None)
-
-    async def wait(self) -> bool:
-        """Wait for a change.
-
-        Returns:
-            True if a key has changed, or False on timeout.
-        """
-        while not self._pending_changes and not self._is_expired:
-            future = self._wakeup = self._loop.create_future()
-            await future
-        return bool(self._pending_changes)
-
-    def take_changes(self) -> set[Any]:
-        """Return and clear the changed keys, including those from the current event loop iteration."""
-        changed = self._pending_changes | self.changed
-        self._pending_changes = set()
-        self.changed.clear()
-        return changed
-
-    def close(self) -> None:
-        """Remove the operation from its purgatory."""
-        self._purgatory.remove(self)
-
-
 class Purgatory:
     """Holds delayed operations of one type until they complete or expire.
 
@@ -172,14 +108,14 @@ class Purgatory:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._woken: list[PurgatoryEntry] = []
-        self._buckets: dict[int, set[PurgatoryEntry]] = {}  # operations by deadline tick
+        self._woken: list[DelayedOperation] = []
+        self._buckets: dict[int, set[DelayedOperation]] = {}  # operations by deadline tick
         self._tick_heap: list[int] = []  # heap of bucket keys; may contain stale entries
         self._timer: asyncio.TimerHandle | None = None
         self._timer_tick = 0
-        self._expiring: deque[PurgatoryEntry] = deque()  # timed out, but not yet notified
+        self._expiring: deque[DelayedOperation] = deque()  # timed out, but not yet notified
 
-    def add(self, operation: PurgatoryEntry, wait_ms: int) -> None:
+    def add(self, operation: DelayedOperation, wait_ms: int) -> None:
         """Track an operation until it is removed.
 
         Args:
@@ -202,7 +138,7 @@ class Purgatory:
             self._timer.cancel()
             self._arm_timer(tick)
 
-    def remove(self, operation: PurgatoryEntry) -> None:
+    def remove(self, operation: DelayedOperation) -> None:
         """Stop tracking an operation. The timer stays armed, since other operations usually still need it.
 
         Args:
@@ -215,7 +151,7 @@ class Purgatory:
                 del self._buckets[operation.deadline_tick]
         operation.deadline_tick = -1
 
-    def schedule_check(self, operation: PurgatoryEntry) -> None:
+    def schedule_check(self, operation: DelayedOperation) -> None:
         """Queue an asynchronous completion check. Checks run in FIFO order."""
         if not self._woken:
             self._loop.call_soon(self._check_woken)
@@ -236,8 +172,8 @@ class Purgatory:
             changed, operation.changed = operation.changed, set()
             self._check_or_expire(operation, changed)
 
-    def _check_or_expire(self, operation: PurgatoryEntry, changed: set[Any] | None) -> None:
-        """Check an operation that is still tracked, or expire it if `changed` is None. Errors are logged."""
+    def _check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
+        """Check an operation that is still tracked, or expire it if `changed` is None. An error fails it."""
         if operation.deadline_tick < 0:
             return
         try:
@@ -247,6 +183,8 @@ class Purgatory:
                 operation.expire()
         except Exception as failure:
             logger.error("delayed operation failed reason=%s", failure, exc_info=exc_info_if_unexpected(failure))
+            if operation.deadline_tick >= 0:  # otherwise the error came from its response callback
+                operation.fail(failure)
 
     def _arm_timer(self, tick: int) -> None:
         self._timer_tick = tick

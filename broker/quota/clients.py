@@ -320,6 +320,11 @@ class RequestQuotas:
         self._busy_ns += self._quotas.monotonic_ns() - self._running_since_ns
         self._is_waiting = True
 
+    def resume_timer(self) -> None:
+        """Count request time again after `pause_timer`."""
+        self._running_since_ns = self._quotas.monotonic_ns()
+        self._is_waiting = False
+
     def record_and_get_throttle_ms(self) -> int:
         """Record the request time and return the final throttle time in milliseconds, or 0."""
         now_ms = self._quotas.now_ms()
@@ -362,8 +367,7 @@ class RequestQuotas:
             except BaseException as failure:
                 value = failure
                 resume = coro.throw
-            self._running_since_ns = self._quotas.monotonic_ns()
-            self._is_waiting = False
+            self.resume_timer()
 
     def _record_request_time(self, now_ms: int) -> None:
         if self._skip_request_time:

@@ -1,76 +1,64 @@
-"""Fast path codec for consumer Fetch requests and responses.
+"""The broker's specialised codec for Fetch requests and responses, in all versions.
 
-Consumers that are caught up send many small Fetch requests, so this codec avoids creating message objects. Requests
-with tagged fields, varints of more than two bytes or malformed data are left to the general codec
-(`protocol/codec/serde.py`). Responses contain no errors or tagged fields and are byte-identical to the general codec's.
-The schema is in `protocol/messages/fetch.py`.
+It uses one flat object per partition and omits the fields that the broker ignores. It accepts the same requests and
+produces the same bytes as the codec declared in `protocol/messages/fetch.py`.
 """
 
 from __future__ import annotations
 
 from struct import Struct
-from struct import error as StructError
-from typing import Any
+from typing import Any, Final
 
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, pack_size_into
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.fast.buffers import UUID_SIZE, Reader
+from odradek.protocol.messages.fetch import EpochEndOffset, FetchRequest, LeaderIdAndEpoch, NodeEndpoint
 from odradek.protocol.records.varint import encode_uvarint
 
 TopicKey = str | bytes
 """A topic name, or a topic ID in v13 and later."""
-FastFetchPartition = tuple[int, int, int, int, int]
-"""(partition, current leader epoch, fetch offset, last fetched epoch, max bytes)."""
-FastFetchResult = tuple[TopicKey, int, int, int, int, list[tuple[int, int]] | None, Any]
-"""(topic, partition, high watermark, last stable offset, log start offset, aborted transactions, file region).
 
-The aborted transactions are (producer ID, first offset) pairs, or None if they were not requested. The file region
-locates the records in a segment file, and is None if there are no records.
-"""
+FIRST_VERSION_WITH_LOG_START: Final = 5
+FIRST_VERSION_WITH_SESSIONS: Final = 7
+FIRST_VERSION_WITH_LEADER_EPOCH: Final = 9
+FIRST_VERSION_WITH_RACK_ID: Final = 11  # also adds preferred_read_replica to the response
+FIRST_FLEXIBLE_VERSION: Final = 12
+FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
+FIRST_VERSION_WITHOUT_REPLICA_ID: Final = 15
+FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
 
-FIRST_VERSION_WITH_LOG_START = 5
-FIRST_VERSION_WITH_SESSIONS = 7
-FIRST_VERSION_WITH_LEADER_EPOCH = 9
-FIRST_VERSION_WITH_RACK_ID = 11  # also adds preferred_read_replica to the response
-FIRST_FLEXIBLE_VERSION = 12
-FIRST_VERSION_WITH_TOPIC_IDS = 13
-FIRST_VERSION_WITHOUT_REPLICA_ID = 15
-
-_TOPIC_ID_BYTES = 16
-_REPLICA_AND_LIMITS = Struct(">iiiib")
-_REPLICA_LIMITS_AND_SESSION = Struct(">iiiibii")
-_LIMITS_AND_SESSION = Struct(">iiibii")
-_INT32 = Struct(">i")
-_INT16 = Struct(">h")
-_REQUEST_PARTITION_V4 = Struct(">iqi")
-_REQUEST_PARTITION_V5 = Struct(">iqqi")
-_REQUEST_PARTITION_V9 = Struct(">iiqqi")
-_REQUEST_PARTITION_V12 = Struct(">iiqiqiB")
-
-_RESPONSE_PREFIX_V4 = Struct(">iii")  # size, correlation id, throttle time
-_RESPONSE_PREFIX_V7 = Struct(">iiihi")  # adds error code and session id
-_RESPONSE_PREFIX_V12 = Struct(">iibihi")
-_RESPONSE_PARTITION_V4 = Struct(">ihqq")
-_RESPONSE_PARTITION_V5 = Struct(">ihqqq")
-_RESPONSE_PARTITION_V12 = Struct(">ihqqqBi")  # adds the aborted transaction count and the preferred read replica
-_ABORTED_TRANSACTION = Struct(">qq")
-_ABORTED_TRANSACTION_V12 = Struct(">qqB")
-_NO_PREFERRED_READ_REPLICA = _INT32.pack(-1)
+_pack_int16: Final = Struct(">h").pack
+_pack_int32: Final = Struct(">i").pack
+_pack_prefix_v4: Final = Struct(">ii").pack  # correlation id, throttle time
+_pack_prefix_v7: Final = Struct(">iihi").pack  # adds error code and session id
+_pack_prefix_v12: Final = Struct(">ixihi").pack  # "x" is an empty set of tagged fields
+_pack_partition: Final = Struct(">ihqqq").pack
+_pack_aborted_v4: Final = Struct(">qq").pack
+_pack_aborted_v12: Final = Struct(">qqx").pack
+_pack_diverging_epoch: Final = Struct(">iqx").pack
+_pack_current_leader: Final = Struct(">iix").pack
+_NO_TAGS: Final = b"\0"
+_NO_PREFERRED_READ_REPLICA: Final = b"\xff\xff\xff\xff"
+_ONE_BYTE_VARINTS: Final = [bytes([value]) for value in range(128)]
 
 
-class _FallbackRequired(Exception):
-    """The request must be decoded by the general codec."""
+class PartitionParams:
+    """One partition of a Fetch request, read from `reader`."""
+
+    __slots__ = ("current_leader_epoch", "fetch_offset", "index", "last_fetched_epoch", "max_bytes", "topic")
+
+    def __init__(self, topic: TopicKey, reader: Reader, version: int) -> None:
+        self.topic = topic
+        self.index = reader.int32()
+        self.current_leader_epoch = reader.int32() if version >= FIRST_VERSION_WITH_LEADER_EPOCH else -1
+        self.fetch_offset = reader.int64()
+        self.last_fetched_epoch = reader.int32() if version >= FIRST_FLEXIBLE_VERSION else -1
+        if version >= FIRST_VERSION_WITH_LOG_START:
+            reader.position += 8  # a follower's log start offset
+        self.max_bytes = reader.int32()
 
 
-class FastFetchRequest:
-    """The Fetch request fields used by the fast path.
-
-    Args:
-        max_wait_ms: Maximum time to wait for `min_bytes` of records.
-        min_bytes: Number of record bytes that completes the request.
-        max_bytes: Soft limit on the record bytes in the response.
-        isolation_level: 0 for read_uncommitted, 1 for read_committed.
-        session_id: Fetch session ID, or 0 for none.
-        session_epoch: Fetch session epoch. 0 creates a session, and -1 closes it or uses none.
-    """
+class FetchParams:
+    """A Fetch request. The constructor reads the fields that precede the topics."""
 
     __slots__ = (
         "forgotten",
@@ -78,257 +66,239 @@ class FastFetchRequest:
         "max_bytes",
         "max_wait_ms",
         "min_bytes",
+        "partitions",
         "session_epoch",
         "session_id",
-        "topics",
+        "uses_topic_ids",
     )
 
-    def __init__(
-        self,
-        max_wait_ms: int,
-        min_bytes: int,
-        max_bytes: int,
-        isolation_level: int,
-        session_id: int,
-        session_epoch: int,
-    ) -> None:
-        self.max_wait_ms = max_wait_ms
-        self.min_bytes = min_bytes
-        self.max_bytes = max_bytes
-        self.isolation_level = isolation_level
+    def __init__(self, reader: Reader, version: int) -> None:
+        if version < FIRST_VERSION_WITHOUT_REPLICA_ID:
+            reader.int32()
+        self.max_wait_ms = reader.int32()
+        self.min_bytes = reader.int32()
+        self.max_bytes = reader.int32()
+        self.isolation_level = reader.int8()
+        self.session_id = reader.int32() if version >= FIRST_VERSION_WITH_SESSIONS else 0
+        self.session_epoch = reader.int32() if version >= FIRST_VERSION_WITH_SESSIONS else -1
+        self.uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS
+        self.partitions: list[PartitionParams] = []
+        self.forgotten: list[tuple[TopicKey, int]] = []  # (topic, partition index)
+
+
+class PartitionResult:
+    """One partition of a Fetch response. The offsets are -1 if there is an error."""
+
+    __slots__ = (
+        "aborted_transactions",
+        "current_leader",
+        "diverging_epoch",
+        "error_code",
+        "high_watermark",
+        "index",
+        "last_stable_offset",
+        "log_start_offset",
+        "region",
+        "size",
+        "topic",
+    )
+
+    def __init__(self, topic: TopicKey, index: int) -> None:
+        self.topic = topic
+        self.index = index
+        self.error_code = 0
+        self.high_watermark = -1
+        self.last_stable_offset = -1
+        self.log_start_offset = -1
+        self.aborted_transactions: list[tuple[int, int]] | None = None  # (producer ID, first offset)
+        self.diverging_epoch: EpochEndOffset | None = None
+        self.current_leader: LeaderIdAndEpoch | None = None
+        self.region: Any = None  # locates the records in a segment; set if size is not 0
+        self.size = 0
+
+    def release(self) -> None:
+        """Release the records, which will not be sent. Idempotent."""
+        if self.size:
+            self.region.release()
+
+
+class FetchResult:
+    """A Fetch response.
+
+    Args:
+        partitions: Consecutive results for the same topic share one topic entry.
+        session_id: Fetch session ID, or 0 for none.
+        error_code: The top-level error.
+    """
+
+    __slots__ = ("error_code", "node_endpoints", "partitions", "session_id", "throttle_time_ms")
+
+    def __init__(self, partitions: list[PartitionResult], session_id: int = 0, error_code: int = 0) -> None:
+        self.partitions = partitions
         self.session_id = session_id
-        self.session_epoch = session_epoch
-        self.topics: list[tuple[TopicKey, list[FastFetchPartition]]] = []
-        self.forgotten: list[tuple[TopicKey, int]] = []
+        self.error_code = error_code
+        self.throttle_time_ms = 0
+        self.node_endpoints: list[NodeEndpoint] = []
 
 
-def decode_fetch_request(data: bytes, position: int, version: int) -> FastFetchRequest | None:
+def decode_fetch_request(frame: memoryview, position: int, version: int) -> FetchParams:
     """Decode a Fetch request body.
 
     Args:
-        data: Request frame.
-        position: Position of the body in `data`.
+        frame: Request frame.
+        position: Position of the body in `frame`.
         version: Fetch API version.
 
     Returns:
-        The request, or None if the caller must fall back to the general codec.
+        The request, which holds no reference to the frame.
+
+    Raises:
+        ProtocolError: The request is malformed.
     """
-    try:
-        return _read_request(data, position, version)
-    except (_FallbackRequired, IndexError, StructError, UnicodeDecodeError):
-        return None
-
-
-def _read_request(data: bytes, position: int, version: int) -> FastFetchRequest | None:
-    session_id, session_epoch = 0, -1
-    if version >= FIRST_VERSION_WITHOUT_REPLICA_ID:
-        max_wait_ms, min_bytes, max_bytes, isolation, session_id, session_epoch = _LIMITS_AND_SESSION.unpack_from(
-            data, position
-        )
-        position += _LIMITS_AND_SESSION.size
-    elif version >= FIRST_VERSION_WITH_SESSIONS:
-        _, max_wait_ms, min_bytes, max_bytes, isolation, session_id, session_epoch = (
-            _REPLICA_LIMITS_AND_SESSION.unpack_from(data, position)
-        )
-        position += _REPLICA_LIMITS_AND_SESSION.size
-    else:
-        _, max_wait_ms, min_bytes, max_bytes, isolation = _REPLICA_AND_LIMITS.unpack_from(data, position)
-        position += _REPLICA_AND_LIMITS.size
-    request = FastFetchRequest(max_wait_ms, min_bytes, max_bytes, isolation, session_id, session_epoch)
-    is_flexible = version >= FIRST_FLEXIBLE_VERSION
-    count, position = _read_length(data, position, is_flexible)
-    for _ in range(count):
-        topic, position = _read_topic(data, position, version)
-        fetch_partitions, position = _read_partitions(data, position, version)
-        request.topics.append((topic, fetch_partitions))
-        if is_flexible:
-            position = _skip_empty_tags(data, position)
+    reader = Reader(frame, position, version >= FIRST_FLEXIBLE_VERSION)
+    request = FetchParams(reader, version)
+    has_tags = False
+    for _ in range(reader.array_length()):
+        topic: TopicKey = reader.raw(UUID_SIZE) if request.uses_topic_ids else reader.string()
+        for _ in range(reader.array_length()):
+            request.partitions.append(PartitionParams(topic, reader, version))
+            has_tags = reader.skip_tags() or has_tags
+        reader.skip_tags()
     if version >= FIRST_VERSION_WITH_SESSIONS:
-        count, position = _read_length(data, position, is_flexible)
-        for _ in range(count):
-            topic, position = _read_topic(data, position, version)
-            partition_count, position = _read_length(data, position, is_flexible)
-            for _ in range(partition_count):
-                request.forgotten.append((topic, _INT32.unpack_from(data, position)[0]))
-                position += _INT32.size
-            if is_flexible:
-                position = _skip_empty_tags(data, position)
+        for _ in range(reader.array_length()):
+            topic = reader.raw(UUID_SIZE) if request.uses_topic_ids else reader.string()
+            for _ in range(reader.array_length()):
+                request.forgotten.append((topic, reader.int32()))
+            reader.skip_tags()
     if version >= FIRST_VERSION_WITH_RACK_ID:
-        _, position = _read_string(data, position, is_flexible)
-    if is_flexible:
-        position = _skip_empty_tags(data, position)
-    return request if position <= len(data) else None
+        reader.string()
+    if reader.skip_tags() or has_tags:
+        decode(FetchRequest, version, frame, position)  # validates the tagged fields, which only replicas need
+    return request
 
 
-def _read_length(data: bytes, position: int, is_flexible: bool) -> tuple[int, int]:
-    if is_flexible:
-        count: int = data[position]
-        if count > 127:
-            high_byte: int = data[position + 1]
-            if not 0 < high_byte <= 127:  # a varint of over two bytes, or a zero-padded one that may mean null
-                raise _FallbackRequired
-            return (count & 127 | high_byte << 7) - 1, position + 2
-        if not count:
-            raise _FallbackRequired
-        return count - 1, position + 1
-    count = _INT32.unpack_from(data, position)[0]
-    if count < 0 or count > len(data):
-        raise _FallbackRequired
-    return count, position + _INT32.size
+def collect_fetch_error_codes(response: FetchResult, codes: list[int]) -> None:
+    """Append the non-zero error codes of `response` to `codes`."""
+    if response.error_code:
+        codes.append(response.error_code)
+    codes += [result.error_code for result in response.partitions if result.error_code]
 
 
-def _read_topic(data: bytes, position: int, version: int) -> tuple[TopicKey, int]:
-    if version >= FIRST_VERSION_WITH_TOPIC_IDS:
-        end = position + _TOPIC_ID_BYTES
-        return data[position:end], end
-    return _read_string(data, position, version >= FIRST_FLEXIBLE_VERSION)
-
-
-def _read_string(data: bytes, position: int, is_flexible: bool) -> tuple[str, int]:
-    if is_flexible:
-        length, position = _read_length(data, position, True)
-    else:
-        length = _INT16.unpack_from(data, position)[0]
-        position += _INT16.size
-        if length < 0:
-            raise _FallbackRequired
-    end = position + length
-    return str(data[position:end], "utf-8"), end
-
-
-def _read_partitions(data: bytes, position: int, version: int) -> tuple[list[FastFetchPartition], int]:
-    fetch_partitions: list[FastFetchPartition] = []
-    count, position = _read_length(data, position, version >= FIRST_FLEXIBLE_VERSION)
-    for _ in range(count):
-        if version >= FIRST_FLEXIBLE_VERSION:
-            partition_index, leader_epoch, offset, last_fetched_epoch, _, max_bytes, tag_count = (
-                _REQUEST_PARTITION_V12.unpack_from(data, position)
-            )
-            position += _REQUEST_PARTITION_V12.size
-            if tag_count:
-                raise _FallbackRequired
-            fetch_partitions.append((partition_index, leader_epoch, offset, last_fetched_epoch, max_bytes))
-        elif version >= FIRST_VERSION_WITH_LEADER_EPOCH:
-            partition_index, leader_epoch, offset, _, max_bytes = _REQUEST_PARTITION_V9.unpack_from(data, position)
-            position += _REQUEST_PARTITION_V9.size
-            fetch_partitions.append((partition_index, leader_epoch, offset, -1, max_bytes))
-        elif version >= FIRST_VERSION_WITH_LOG_START:
-            partition_index, offset, _, max_bytes = _REQUEST_PARTITION_V5.unpack_from(data, position)
-            position += _REQUEST_PARTITION_V5.size
-            fetch_partitions.append((partition_index, -1, offset, -1, max_bytes))
-        else:
-            partition_index, offset, max_bytes = _REQUEST_PARTITION_V4.unpack_from(data, position)
-            position += _REQUEST_PARTITION_V4.size
-            fetch_partitions.append((partition_index, -1, offset, -1, max_bytes))
-    return fetch_partitions, position
-
-
-def _skip_empty_tags(data: bytes, position: int) -> int:
-    if data[position]:
-        raise _FallbackRequired
-    return position + 1
-
-
-def encode_fetch_response(
-    version: int, correlation_id: int, session_id: int, results: list[FastFetchResult]
-) -> list[Any]:
-    """Encode a successful Fetch response, including the size prefix and header.
+def encode_fetch_response(response: FetchResult, version: int, correlation_id: int) -> list[Any]:
+    """Encode a Fetch response, including the size prefix and header.
 
     Args:
+        response: The response. Its regions are released if encoding fails.
         version: Fetch API version.
         correlation_id: ID from the request header.
-        session_id: Fetch session ID, or 0 for none.
-        results: Partition results. Consecutive results for the same topic share one topic entry.
 
     Returns:
-        Alternating buffers and file regions, in wire order.
+        Alternating buffers and regions, in wire order.
     """
-    is_flexible = version >= FIRST_FLEXIBLE_VERSION
-    if is_flexible:
-        out = bytearray(_RESPONSE_PREFIX_V12.pack(0, correlation_id, 0, 0, 0, session_id))
-    elif version >= FIRST_VERSION_WITH_SESSIONS:
-        out = bytearray(_RESPONSE_PREFIX_V7.pack(0, correlation_id, 0, 0, session_id))
-    else:
-        out = bytearray(_RESPONSE_PREFIX_V4.pack(0, correlation_id, 0))
-    partition_counts = _count_partitions_per_topic(results)
-    out += _pack_length(len(partition_counts), is_flexible)
-    chunks: list[Any] = [out]
-    completed_chunk_bytes, topic_count = 0, 0
-    topic: TopicKey | None = None
-    for result in results:
-        if result[0] != topic:
-            if is_flexible and topic_count:
-                out.append(0)
-            topic = result[0]
-            out += _pack_topic(topic, is_flexible) + _pack_length(partition_counts[topic_count], is_flexible)
-            topic_count += 1
-        region = result[6]
-        region_bytes = len(region) if region is not None else 0
-        out += _pack_partition(result, version) + _pack_length(region_bytes, is_flexible)
-        if region_bytes:
-            completed_chunk_bytes += len(out) + region_bytes
-            chunks.append(region)
-            out = bytearray()
-            chunks.append(out)
-        if is_flexible:
-            out.append(0)
-    if is_flexible:
-        out += b"\0\0" if topic_count else b"\0"
-    if not out:
-        chunks.pop()
-    pack_size_into(chunks[0], 0, completed_chunk_bytes + len(out) - SIZE_PREFIX_BYTES)
-    return chunks
+    try:
+        return _ResponseWriter(version).write(response, correlation_id)
+    except BaseException:
+        for result in response.partitions:
+            result.release()
+        raise
 
 
-def _count_partitions_per_topic(results: list[FastFetchResult]) -> list[int]:
-    counts: list[int] = []
-    topic: TopicKey | None = None
-    for result in results:
-        if result[0] != topic:
-            topic = result[0]
-            counts.append(0)
-        counts[-1] += 1
-    return counts
+class _ResponseWriter:
+    __slots__ = ("_chunks", "_fields", "_is_flexible", "_version")
 
+    def __init__(self, version: int) -> None:
+        self._version = version
+        self._is_flexible = version >= FIRST_FLEXIBLE_VERSION
+        self._chunks: list[Any] = []
+        self._fields: list[bytes] = []  # written since the last region
 
-def _pack_length(count: int, is_flexible: bool) -> bytes:
-    return encode_uvarint(count + 1) if is_flexible else _INT32.pack(count)
+    def write(self, response: FetchResult, correlation_id: int) -> list[Any]:
+        fields, chunks = self._fields, self._chunks
+        if self._version >= FIRST_VERSION_WITH_SESSIONS:
+            pack = _pack_prefix_v12 if self._is_flexible else _pack_prefix_v7
+            fields.append(pack(correlation_id, response.throttle_time_ms, response.error_code, response.session_id))
+        else:
+            fields.append(_pack_prefix_v4(correlation_id, response.throttle_time_ms))
+        topics = _group_by_topic(response.partitions)
+        fields.append(self._length(len(topics)))
+        for results in topics:
+            topic = results[0].topic
+            fields.append(topic if isinstance(topic, bytes) else self._string(topic))
+            fields.append(self._length(len(results)))
+            for result in results:
+                self._write_partition(result)
+            if self._is_flexible:
+                fields.append(_NO_TAGS)
+        if response.node_endpoints and self._version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
+            fields.append(_tagged_fields({0: self._node_endpoints(response.node_endpoints)}))
+        elif self._is_flexible:
+            fields.append(_NO_TAGS)
+        chunks.append(b"".join(fields))
+        size = 0
+        for chunk in chunks:
+            size += len(chunk)
+        chunks[0] = _pack_int32(size) + chunks[0]
+        return chunks
 
-
-def _pack_topic(topic: TopicKey, is_flexible: bool) -> bytes:
-    if isinstance(topic, bytes):
-        return topic
-    name = topic.encode()
-    return (encode_uvarint(len(name) + 1) if is_flexible else _INT16.pack(len(name))) + name
-
-
-def _pack_partition(result: FastFetchResult, version: int) -> bytes:
-    """Encode the partition fields that precede the records length."""
-    _, partition_index, high_watermark, last_stable_offset, log_start_offset, aborted_transactions, _ = result
-    if version >= FIRST_FLEXIBLE_VERSION:
-        if not aborted_transactions:
-            return _RESPONSE_PARTITION_V12.pack(
-                partition_index,
-                0,
-                high_watermark,
-                last_stable_offset,
-                log_start_offset,
-                0 if aborted_transactions is None else 1,
-                -1,
-            )
-        packed = _RESPONSE_PARTITION_V5.pack(partition_index, 0, high_watermark, last_stable_offset, log_start_offset)
-        packed += encode_uvarint(len(aborted_transactions) + 1)
-        packed += b"".join(
-            [_ABORTED_TRANSACTION_V12.pack(producer_id, offset, 0) for producer_id, offset in aborted_transactions]
+    def _write_partition(self, result: PartitionResult) -> None:
+        fields, aborted = self._fields, result.aborted_transactions
+        offsets: bytes = _pack_partition(
+            result.index, result.error_code, result.high_watermark, result.last_stable_offset, result.log_start_offset
         )
-        return packed + _NO_PREFERRED_READ_REPLICA
-    if version >= FIRST_VERSION_WITH_LOG_START:
-        packed = _RESPONSE_PARTITION_V5.pack(partition_index, 0, high_watermark, last_stable_offset, log_start_offset)
-    else:
-        packed = _RESPONSE_PARTITION_V4.pack(partition_index, 0, high_watermark, last_stable_offset)
-    packed += _INT32.pack(len(aborted_transactions) if aborted_transactions is not None else -1)
-    if aborted_transactions:
-        packed += b"".join(
-            [_ABORTED_TRANSACTION.pack(producer_id, offset) for producer_id, offset in aborted_transactions]
-        )
-    return packed + _NO_PREFERRED_READ_REPLICA if version >= FIRST_VERSION_WITH_RACK_ID else packed
+        fields.append(offsets if self._version >= FIRST_VERSION_WITH_LOG_START else offsets[:-8])
+        fields.append(self._length(-1 if aborted is None else len(aborted)))
+        if aborted:
+            pack = _pack_aborted_v12 if self._is_flexible else _pack_aborted_v4
+            fields += [pack(producer_id, first_offset) for producer_id, first_offset in aborted]
+        if self._version >= FIRST_VERSION_WITH_RACK_ID:
+            fields.append(_NO_PREFERRED_READ_REPLICA)
+        fields.append(self._length(result.size))
+        if result.size:
+            self._chunks.append(b"".join(fields))
+            self._chunks.append(result.region)
+            fields.clear()
+        if self._is_flexible:
+            fields.append(_partition_tags(result.diverging_epoch, result.current_leader))
+
+    def _length(self, length: int) -> bytes:
+        if not self._is_flexible:
+            return _pack_int32(length)
+        return _ONE_BYTE_VARINTS[length + 1] if length < 127 else encode_uvarint(length + 1)
+
+    def _string(self, value: str) -> bytes:
+        data = value.encode()
+        return (self._length(len(data)) if self._is_flexible else _pack_int16(len(data))) + data
+
+    def _node_endpoints(self, nodes: list[NodeEndpoint]) -> bytes:
+        data = self._length(len(nodes))
+        for node in nodes:
+            rack = self._length(-1) if node.rack is None else self._string(node.rack)
+            data += _pack_int32(node.node_id) + self._string(node.host) + _pack_int32(node.port) + rack + _NO_TAGS
+        return data
+
+
+def _group_by_topic(results: list[PartitionResult]) -> list[list[PartitionResult]]:
+    groups: list[list[PartitionResult]] = []
+    topic: object = None
+    for result in results:
+        if result.topic is not topic and result.topic != topic:
+            topic = result.topic
+            groups.append([])
+        groups[-1].append(result)
+    return groups
+
+
+def _partition_tags(diverging_epoch: EpochEndOffset | None, leader: LeaderIdAndEpoch | None) -> bytes:
+    if diverging_epoch is None and leader is None:
+        return _NO_TAGS
+    values = {}
+    if diverging_epoch is not None:
+        values[0] = _pack_diverging_epoch(diverging_epoch.epoch, diverging_epoch.end_offset)
+    if leader is not None:
+        values[1] = _pack_current_leader(leader.leader_id, leader.leader_epoch)
+    return _tagged_fields(values)
+
+
+def _tagged_fields(values: dict[int, bytes]) -> bytes:
+    fields = [encode_uvarint(tag) + encode_uvarint(len(value)) + value for tag, value in values.items()]
+    return encode_uvarint(len(fields)) + b"".join(fields)

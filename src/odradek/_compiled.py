@@ -29,7 +29,6 @@ from types import ModuleType
 
 MODULES = (
     "odradek.broker.api.dispatcher",
-    "odradek.broker.api.fetch.fast_path",
     "odradek.broker.api.fetch.handler",
     "odradek.broker.api.fetch.sessions",
     "odradek.broker.api.produce.delayed",

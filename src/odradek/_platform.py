@@ -188,7 +188,7 @@ if sys.platform == "linux":
             return error.errno != errno.EIO
         return True
 
-    def read_resident(fd: int, position: int, size: int) -> bytes | None:
+    def read_resident(fd: int, position: int, size: int) -> bytearray | None:
         """Read a small file range from the page cache without blocking.
 
         Args:
@@ -201,7 +201,7 @@ if sys.platform == "linux":
         """
         data = bytearray(size)
         try:
-            return bytes(data) if _read_nowait(fd, data, position) == size else None
+            return data if _read_nowait(fd, data, position) == size else None
         except OSError:
             return None
 
@@ -219,7 +219,7 @@ else:
         """
         return False
 
-    def read_resident(fd: int, position: int, size: int) -> bytes | None:
+    def read_resident(fd: int, position: int, size: int) -> bytearray | None:
         """Return None, because this platform cannot read a file without the risk of blocking.
 
         Args:

@@ -1,28 +1,34 @@
 """The read path: resolving an offset range to a file region, and finding aborted transactions.
 
 A small cache maps the offset at which a read ended to its segment and file position, so a sequential consumer's next
-read needs no index lookup. The cache is cleared when the log is truncated or segments are removed.
+read needs no index lookup. The cache is cleared when the log is truncated or segments are removed. It grows with each
+miss, so that thousands of partitions with one consumer each need little memory.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from odradek.storage.errors import LogClosed, OffsetOutOfRange
 from odradek.storage.log.state import LogState
+from odradek.storage.segment.local_log import MAX_POSITION_CACHE_SIZE
+from odradek.storage.segment.log_file import MIN_LEGACY_SIZE
 from odradek.storage.segment.region import Region
 from odradek.storage.segment.segment import LogSegment
 
 
-class FetchSlice(NamedTuple):
+class FetchSlice:
     """Complete batches from one segment. An empty slice has region None and size 0.
 
     The caller must release the region.
     """
 
-    region: Region | None
-    size: int
-    segment_base_offset: int
+    __slots__ = ("region", "segment_base_offset", "size")
+
+    def __init__(self, region: Region | None, size: int, segment_base_offset: int) -> None:
+        self.region = region
+        self.size = size
+        self.segment_base_offset = segment_base_offset
 
 
 EMPTY_SLICE: Final = FetchSlice(None, 0, -1)
@@ -31,11 +37,12 @@ EMPTY_SLICE: Final = FetchSlice(None, 0, -1)
 class LogReader:
     """The read path of one log."""
 
-    __slots__ = ("_position_cache", "_state")
+    __slots__ = ("_cached_end_offset", "_position_cache", "_state")
 
     def __init__(self, state: LogState) -> None:
         self._state = state
         self._position_cache = state.position_cache
+        self._cached_end_offset = -1  # lets repeated reads at the end of an idle log skip the cache update
 
     def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchSlice:
         """Locate complete batches without reading them. See `PartitionLog.read`."""
@@ -46,12 +53,15 @@ class LogReader:
         log_end_offset = offsets.log_end_offset
         if not offsets.log_start_offset <= start_offset <= log_end_offset:
             raise OffsetOutOfRange(start_offset, offsets.log_start_offset, log_end_offset)
-        if start_offset >= max_offset:
-            if start_offset == log_end_offset:
-                active = self._state.segments.active
-                self._state.cache_position(log_end_offset, active, active.log.size)
+        if start_offset >= max_offset or (max_bytes < MIN_LEGACY_SIZE and not min_one_batch):
+            if start_offset == log_end_offset and start_offset != self._cached_end_offset:
+                self._cached_end_offset = log_end_offset
+                active = state.segments.active
+                state.cache_position(log_end_offset, active, active.log.size)
             return EMPTY_SLICE
         location = self._position_cache.get(start_offset)
+        if location is None and state.position_cache_size < MAX_POSITION_CACHE_SIZE:
+            state.position_cache_size += 1
         if location is None or location[1] >= location[0].log.size:
             location = self._locate(start_offset)
             if location is None:

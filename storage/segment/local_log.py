@@ -14,7 +14,8 @@ from odradek.storage.segment.segment import LogSegment, LogSegments
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
-POSITION_CACHE_SIZE: Final = 128  # The number of sequential consumers per partition that can avoid index lookups.
+MIN_POSITION_CACHE_SIZE: Final = 4
+MAX_POSITION_CACHE_SIZE: Final = 128  # The number of sequential consumers per partition that can avoid index lookups.
 
 _T = TypeVar("_T")
 
@@ -167,6 +168,7 @@ class LocalLog:
         "offsets",
         "path",
         "position_cache",
+        "position_cache_size",
         "segments",
         "stats",
         "tp",
@@ -198,6 +200,7 @@ class LocalLog:
         # Maps an offset to the (segment, position) of the first batch that ends at or above that offset. Reads fill the
         # cache; truncation and segment deletion clear it.
         self.position_cache: dict[int, tuple[LogSegment, int]] = {}
+        self.position_cache_size = MIN_POSITION_CACHE_SIZE  # raised by LogReader when reads miss the cache
 
     @property
     def written_end_offset(self) -> int:
@@ -224,7 +227,7 @@ class LocalLog:
             position: Byte position of the batch in that segment.
         """
         cache = self.position_cache
-        if len(cache) >= POSITION_CACHE_SIZE and offset not in cache:
+        if len(cache) >= self.position_cache_size and offset not in cache:
             del cache[next(iter(cache))]
         cache[offset] = (segment, position)
 

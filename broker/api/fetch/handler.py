@@ -20,48 +20,42 @@ See Kafka's KafkaApis.handleFetchRequest and DelayedFetch.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.fast_path import (
-    MAX_FETCH_VERSION,
-    MIN_FETCH_VERSION,
-    FetchFastPath,
-    ParsedFetch,
-)
-from odradek.broker.api.fetch.sessions import CachedPartition, FetchContext, FetchPartitionKey, FetchSessionCache
+from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
-from odradek.broker.partition.errors import InconsistentTopicIdRequested, UnknownPartition, UnknownTopicId
+from odradek.broker.network.route import RequestContext, Route, RouteCodec
+from odradek.broker.partition.errors import InconsistentTopicIdRequested, PartitionError, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
-from odradek.broker.partition.purgatory import AwaitableOperation, DelayedOperation, Purgatory
-from odradek.broker.quota.clients import RequestQuotas
+from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import TopicKey
-from odradek.protocol.headers import SIZE_PREFIX_BYTES
-from odradek.protocol.messages.fetch import (
-    AbortedTransaction,
-    EpochEndOffset,
-    FetchableTopicResponse,
-    FetchRequest,
-    FetchResponse,
-    LeaderIdAndEpoch,
-    NodeEndpoint,
-    PartitionData,
+from odradek.protocol.fast.fetch import (
+    FetchParams,
+    FetchResult,
+    PartitionParams,
+    PartitionResult,
+    collect_fetch_error_codes,
+    decode_fetch_request,
+    encode_fetch_response,
 )
+from odradek.protocol.headers import encode_response_header
+from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
 from odradek.storage.delivery.watermark import ScanBudget
-from odradek.storage.errors import OffsetOutOfRange, StorageFailure
-from odradek.storage.segment.region import Region
+from odradek.storage.errors import OffsetOutOfRange, StorageError, StorageFailure
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
-FIRST_VERSION_WITH_CURRENT_LEADER: Final = 12
-FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
-NO_TOPIC_ID: Final = bytes(16)
+
+MAX_READS_PER_ITERATION: Final = 512
+"""Partitions that one fetch reads per event loop iteration, so that a wide fetch does not delay other connections."""
+
+_READ_ORDER: Final = attrgetter("order")
 
 
 class FetchApi:
@@ -83,329 +77,299 @@ class FetchApi:
         leader_hints: LeaderHints,
         max_bytes: int,
     ) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._partitions = partitions
-        self._image = image
-        self._sessions = sessions
-        self._leader_hints = leader_hints
-        self._max_bytes = max_bytes
-        self._purgatory = Purgatory(self._loop)
-        self._is_stopping = False
-        self._fast_path = FetchFastPath(partitions, image, sessions, max_bytes, self._purgatory, self.fetch_immediately)
+        self.partitions = partitions
+        self.image = image
+        self.sessions = sessions
+        self.leader_hints = leader_hints
+        self.max_bytes = max_bytes
+        self.purgatory = Purgatory(asyncio.get_running_loop())
+        self.is_stopping = False
 
     def stop(self) -> None:
         """Complete all delayed fetches with the available data and stop delaying new ones. Called at shutdown."""
-        self._is_stopping = True
-        self._fast_path.stop()
-        self._purgatory.expire_all()
+        self.is_stopping = True
+        self.purgatory.expire_all()
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.FETCH,
-                MIN_FETCH_VERSION,
-                MAX_FETCH_VERSION,
-                self.fetch,
-            ),
-        )
+        codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
+        return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec),)
 
-    def fetch_fast_path(self, request: ParsedFetch, context: RequestContext) -> list[Any] | DelayedOperation | object:
-        """Serve a request on the fast path. See `FetchFastPath.serve`."""
-        return self._fast_path.serve(request, context)
-
-    async def fetch(self, request: FetchRequest, context: RequestContext) -> FetchResponse:
+    def fetch(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
-        fetch_context = self._sessions.new_context(request, context.api_version)
-        if fetch_context.error:
-            return FetchResponse(error_code=fetch_context.error)
-        reader = _FetchReader(self, request, context, fetch_context.partitions)
+        session = self.sessions.resolve(request)
+        if not isinstance(session, FetchSession):
+            return FetchResult([], error_code=session.value)
+        return DelayedFetch(self, request, context, session).start()
+
+
+class DelayedFetch(DelayedOperation):
+    """One Fetch request. It enters the purgatory only if it cannot be completed immediately.
+
+    The first pass reads the session's active partitions, and each later pass rereads those that have changed. A pass
+    may take several event loop iterations. The watch keys are `CachedPartition` objects.
+    """
+
+    __slots__ = (
+        "_api",
+        "_context",
+        "_may_wait",
+        "_reader",
+        "_request",
+        "_session",
+        "_stale",
+        "_unread",
+    )
+
+    def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext, session: FetchSession) -> None:
+        super().__init__(api.purgatory)
+        self._api = api
+        self._request = request
+        self._context = context
+        self._session = session
+        self._reader = _FetchReader(api, request, context)
+        self._may_wait = request.max_wait_ms > 0 and len(session.partitions) > 0 and not api.is_stopping
+        self._unread = _in_reverse_order(session.active)  # the rest of the current pass
+        self._stale: set[Any] = set()  # the partitions of the next pass
+
+    def start(self) -> FetchResult | DelayedFetch:
+        """Return the response if it is ready. Otherwise enter the purgatory and return self."""
+        if self._session.fetch is not None:
+            self._session.fetch.wake(None)  # it is superseded
+        self._session.fetch = self
         try:
-            reader.read_all()
-            if not reader.can_respond() and request.max_wait_ms > 0 and not self._is_stopping:
-                await self._wait_for_min_bytes(reader, fetch_context, request.max_wait_ms)
-            if fetch_context.is_stale():
-                reader.release()
-                return FetchResponse(error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-            if context.request_quotas is not None:
-                return self._build_response_with_quotas(context.request_quotas, reader, fetch_context, context)
-            return self._build_response(reader, fetch_context, context)
+            response = self._advance()
         except BaseException:
-            reader.release()
+            self.cancel()
             raise
+        if response is not None:
+            return response
+        self._purgatory.add(self, max(0, self._request.max_wait_ms))
+        return self
 
-    async def _wait_for_min_bytes(self, reader: _FetchReader, fetch_context: FetchContext, max_wait_ms: int) -> None:
-        waiter = AwaitableOperation(self._purgatory, self._loop, max_wait_ms)
-        partitions = [partition for partition in reader.partitions.values() if partition is not None]
-        for partition in partitions:
-            partition.waiters.add(waiter)
-        try:
-            while await waiter.wait():
-                if fetch_context.is_stale() or self._is_stopping:
-                    return
-                reader.reread(waiter.take_changes())
-                if reader.can_respond():
-                    return
-            reader.advance_delivery_watermarks()  # a batch may be due although its timer has not fired yet
-            reader.reread(waiter.take_changes())
-        finally:
-            waiter.close()
-            for partition in partitions:
-                partition.waiters.discard(waiter)
+    def try_complete(self, changed: set[Any]) -> None:
+        """Continue reading, and complete the fetch if its response is ready."""
+        quotas = self._context.request_quotas
+        if quotas is not None:
+            quotas.resume_timer()
+        self._stale.update(changed)
+        self._stale.discard(None)
+        if not self._unread:
+            self._unread = _in_reverse_order(self._stale)
+            self._stale.clear()
+        response = self._advance()
+        if response is not None:
+            self.complete(response)
+        elif quotas is not None:
+            quotas.pause_timer()
 
-    def _build_response_with_quotas(
-        self, request_quotas: RequestQuotas, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext
-    ) -> FetchResponse:
-        """Build the response for a client that has a quota.
+    def expire(self) -> None:
+        """Complete the fetch with the available data, including batches that are due although no timer has fired."""
+        self._may_wait = False
+        self.try_complete(self.changed | self._reader.scheduled)
 
-        If the client is throttled, the response is empty. The session's cached offsets then stay as they are, so that
-        the next response still reports the changes.
-        """
+    def cancel(self) -> None:
+        """Leave the purgatory and the session, and release the regions that no response owns."""
+        super().cancel()
+        self._reader.release()
+        if self._session.fetch is self:
+            self._session.fetch = None
+            self._session.close_if_unused()
 
-        def compute_response_size() -> int:
-            """Return the size that Kafka charges to the quota: the size prefix and the body, without the header."""
-            response = self._build_response(reader, fetch_context, context, update_state=False)
-            return SIZE_PREFIX_BYTES + sum(map(len, encode(response, context.api_version)))
+    def _advance(self) -> FetchResult | None:
+        """Read the next partitions of the current pass, and return the response if it is ready."""
+        if self._session.fetch is not self:
+            self.cancel()
+            return FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
+        reader, unread = self._reader, self._unread
+        for _ in range(min(len(unread), MAX_READS_PER_ITERATION)):
+            reader.read(unread.pop())
+        if not unread and (reader.can_respond() or not self._may_wait):
+            response = self._build_response()
+            self.cancel()
+            return response
+        if unread or self._stale:
+            self.wake(None)
+        return None
 
-        if request_quotas.try_record_fetch(compute_response_size):
-            return self._build_response(reader, fetch_context, context)
-        reader.release()
-        return FetchResponse(session_id=fetch_context.session.id if fetch_context.session is not None else 0)
-
-    def _build_response(
-        self, reader: _FetchReader, fetch_context: FetchContext, context: RequestContext, *, update_state: bool = True
-    ) -> FetchResponse:
-        """Build the response from the read results.
-
-        If `update_state` is True, also create or update the fetch session and update the partition statistics.
-        """
-        session = fetch_context.session
-        is_incremental = session is not None
-        if fetch_context.should_create_session and update_state:
-            session = self._sessions.create(fetch_context.partitions, context.api_version)
-        topics: list[FetchableTopicResponse] = []
-        last_topic: str | bytes | None = None
-        keys_with_records: list[FetchPartitionKey] = []
-        for key, data in reader.results.items():
-            partition = reader.partitions[key]
-            if update_state and partition is not None and not data.error_code:
-                partition.stats.fetch_requests += 1
-                partition.stats.bytes_out += len(data.records or b"")
-            if session is not None:
-                must_include_partition = fetch_context.partitions[key].must_include_in_response(data, update_state)
-                if is_incremental and not must_include_partition:
-                    continue
-                if data.records:
-                    keys_with_records.append(key)
-            if key[0] != last_topic:
-                last_topic = key[0]
-                topics.append(_new_topic_response(key[0]))
-            topics[-1].partitions.append(data)
-        if session is not None and update_state:
-            session.move_to_end(keys_with_records)
-        response = FetchResponse(session_id=session.id if session is not None else 0, responses=topics)
-        if reader.hinted_leader_ids and context.api_version >= FIRST_VERSION_WITH_NODE_ENDPOINTS:
-            response.node_endpoints = self._leader_hints.build_node_endpoints(
-                reader.hinted_leader_ids, NodeEndpoint, context
+    def _build_response(self) -> FetchResult:
+        session, reader, context = self._session, self._reader, self._context
+        results = reader.ordered_results()
+        is_full = self._request.session_epoch <= INITIAL_EPOCH
+        response = FetchResult([result for cached, result in results.items() if is_full or cached.must_respond(result)])
+        if reader.leader_ids:
+            response.node_endpoints = self._api.leader_hints.build_node_endpoints(
+                reader.leader_ids, NodeEndpoint, context
             )
+        if context.request_quotas is not None and not context.request_quotas.try_record_fetch(
+            partial(_quota_size, response, context.api_version)
+        ):
+            return FetchResult([], session.id)  # the session is unchanged, so the next response reports the changes
+        if self._request.session_epoch == INITIAL_EPOCH:
+            self._api.sessions.try_add(session)
+        response.session_id = session.id
+        if session.is_cached:
+            session.record_response(results)
+        for cached, result in results.items():
+            if cached.stats is not None and not result.error_code:
+                cached.stats.fetch_requests += 1
+                cached.stats.bytes_out += result.size
+        results.clear()  # the response now owns the regions
         return response
 
-    # --- per-partition helpers ---
 
-    def get_partition(self, requested: CachedPartition) -> Partition:
-        """Look up a requested partition by topic name or id. Raise an exception if it is unknown or unavailable."""
-        name_or_id, partition_index = requested.key
-        if isinstance(name_or_id, str):
-            return self._partitions.find((name_or_id, partition_index)) or self._partitions.get(
-                name_or_id, partition_index
-            )
-        topic = self._image().topics_by_id.get(name_or_id)
-        if topic is None:
-            raise UnknownTopicId
-        partition = self._partitions.get(topic.name, partition_index)
-        if partition.topic_id != name_or_id:
-            raise InconsistentTopicIdRequested
-        return partition
-
-    def handle_partition_error(
-        self, requested: CachedPartition, partition: Partition | None, failure: Exception, context: RequestContext
-    ) -> PartitionData:
-        """Record a failed read and build the partition's error response."""
-        code = to_error_code(failure, context)
-        self._partitions.topic_stats.record_fetch_error(partition.tp.topic if partition is not None else None, failure)
-        if isinstance(failure, StorageFailure):
-            self._partitions.handle_storage_failure(failure)
-        if code is ErrorCode.KAFKA_STORAGE_ERROR and context.api_version < FIRST_VERSION_WITH_STORAGE_ERROR:
-            code = ErrorCode.NOT_LEADER_OR_FOLLOWER
-        data = PartitionData(
-            partition_index=requested.partition_index,
-            error_code=code,
-            high_watermark=-1,
-            last_stable_offset=-1,
-            log_start_offset=-1,
-            aborted_transactions=None,
-            preferred_read_replica=-1,
-            records=b"",
-        )
-        if partition is not None and context.api_version >= FIRST_VERSION_WITH_CURRENT_LEADER:
-            leader = self._leader_hints.get_current_leader(partition.tp.topic, partition.tp.partition, failure)
-            if leader is not None:
-                data.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
-        return data
-
-    @property
-    def max_bytes(self) -> int:
-        """The broker's limit on the response size (fetch.max.bytes)."""
-        return self._max_bytes
-
-    def fetch_immediately(
-        self, request: FetchRequest, fetch_context: FetchContext, context: RequestContext
-    ) -> FetchResponse:
-        """Build a response from the available data without waiting."""
-        if fetch_context.is_stale():
-            return FetchResponse(error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-        reader = _FetchReader(self, request, context, fetch_context.partitions)
-        try:
-            reader.read_all()
-            return self._build_response(reader, fetch_context, context)
-        except BaseException:
-            reader.release()
-            raise
+def _in_reverse_order(partitions: Iterable[CachedPartition]) -> list[CachedPartition]:
+    ordered = list(partitions)
+    if len(ordered) > 1:
+        ordered.sort(key=_READ_ORDER, reverse=True)
+    return ordered
 
 
-def _new_topic_response(topic: TopicKey) -> FetchableTopicResponse:
-    if isinstance(topic, str):
-        return FetchableTopicResponse(topic=topic, topic_id=NO_TOPIC_ID, partitions=[])
-    return FetchableTopicResponse(topic="", topic_id=topic, partitions=[])
+def _quota_size(response: FetchResult, version: int) -> int:
+    """Return the size that Kafka charges to the quota: the size prefix and the body, without the header."""
+    header = encode_response_header(ApiKey.FETCH, version, 0)
+    return sum(map(len, encode_fetch_response(response, version, 0))) - len(header)
 
 
 class _FetchReader:
-    """Reads one request's partitions and tracks the results against its size limits."""
+    """Reads one request's partitions within its size limits, and owns the resulting regions."""
 
     __slots__ = (
         "_api",
         "_bytes_read",
         "_context",
-        "_isolation_level",
+        "_is_read_committed",
         "_max_bytes",
         "_min_bytes",
-        "_must_respond_now",
-        "_regions",
-        "_requested_partitions",
+        "_results",
         "_scan_budget",
-        "hinted_leader_ids",
-        "partitions",
-        "results",
+        "_topic_id",
+        "_topic_name",
+        "leader_ids",
+        "scheduled",
     )
 
-    def __init__(
-        self,
-        api: FetchApi,
-        request: FetchRequest,
-        context: RequestContext,
-        requested_partitions: dict[FetchPartitionKey, CachedPartition],
-    ) -> None:
+    def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
         max_bytes = min(request.max_bytes, api.max_bytes)
         if context.request_quotas is not None:
             max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
         self._api = api
-        self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._context = context
-        self._requested_partitions = requested_partitions
-        self._isolation_level = request.isolation_level
+        self._is_read_committed = request.isolation_level == READ_COMMITTED
         self._max_bytes = max_bytes
+        self._min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
         self._bytes_read = 0
-        self._min_bytes = min(request.min_bytes, max_bytes)
-        self._must_respond_now = not requested_partitions  # also set by an error or a diverging epoch
-        self._regions: dict[FetchPartitionKey, Region] = {}  # released by the connection after sending
-        self.results: dict[FetchPartitionKey, PartitionData] = {}
-        self.partitions: dict[FetchPartitionKey, Partition | None] = {}
-        self.hinted_leader_ids: set[int] = set()
+        self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
+        self._results: dict[CachedPartition, PartitionResult] = {}
+        self._topic_id = b""  # the last id that was resolved, and its name
+        self._topic_name = ""
+        self.leader_ids: set[int] = set()  # the leaders named in error results
+        self.scheduled: set[CachedPartition] = set()  # the partitions with scheduled delivery
 
     def can_respond(self) -> bool:
-        """Return True if the response can be sent without waiting."""
-        return self._must_respond_now or self._bytes_read >= self._min_bytes
+        """Return whether the response can be sent without waiting."""
+        return self._bytes_read >= self._min_bytes
 
-    def read_all(self) -> None:
-        """Read every partition, in order."""
-        for key, requested in self._requested_partitions.items():
-            self.results[key] = self._read(key, requested)
+    def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
+        """Return the results in session order. They need sorting only if an idle partition changed during the wait."""
+        previous_order = 0
+        for cached in self._results:
+            if cached.order < previous_order:
+                self._results = {key: self._results[key] for key in sorted(self._results, key=_READ_ORDER)}
+                break
+            previous_order = cached.order
+        return self._results
 
-    def reread(self, changed: set[Partition]) -> None:
-        """Reread the partitions that changed since the last read."""
-        for key, partition in self.partitions.items():
-            if partition in changed:
-                self._release_region(key)
-                self.results[key] = self._read(key, self._requested_partitions[key])
-
-    def advance_delivery_watermarks(self) -> None:
-        """Make the batches that have become due visible, and wake the fetches that wait on their partitions."""
-        for partition in self.partitions.values():
-            if partition is not None:
-                partition.release_due_records(self._scan_budget)
-
-    def _read(self, key: FetchPartitionKey, requested: CachedPartition) -> PartitionData:
-        partition: Partition | None = None
+    def read(self, cached: CachedPartition) -> None:
+        """Read a partition, replacing any earlier result, and watch it for changes."""
+        params, partition = cached.params, cached.watched
+        previous = self._results.get(cached)
+        if previous is not None:
+            self._discard(previous)
+        result = self._results[cached] = PartitionResult(params.topic, params.index)
         try:
-            partition = self.partitions[key] = self._api.get_partition(requested)
-            if partition.is_deleted:
-                raise UnknownPartition(f"Topic {partition.tp.topic} was deleted.")
-            return self._read_log(key, requested, partition)
-        except Exception as failure:
-            self._release_region(key)
-            self._must_respond_now = True
-            self.partitions.setdefault(key, None)
-            data = self._api.handle_partition_error(requested, partition, failure, self._context)
-            if data.current_leader.leader_id >= 0:
-                self.hinted_leader_ids.add(data.current_leader.leader_id)
-            return data
+            if partition is None:
+                partition = self._get_partition(params)
+            self._read_log(partition, cached, result)
+            cached.watch(partition)
+        except (PartitionError, StorageError) as failure:
+            self._discard(result)
+            self._results[cached] = self._handle_error(params, partition, failure)
 
-    def _read_log(self, key: FetchPartitionKey, requested: CachedPartition, partition: Partition) -> PartitionData:
-        partition.ensure_leader(requested.leader_epoch)
-        log = partition.log
-        data = PartitionData(
-            partition_index=requested.partition_index,
-            high_watermark=log.high_watermark,
-            last_stable_offset=log.last_stable_offset,
-            log_start_offset=log.log_start_offset,
-            aborted_transactions=None,
-            preferred_read_replica=-1,
-            records=b"",
-        )
-        if requested.last_fetched_epoch >= 0:
-            epoch, end_offset = log.end_offset_for_epoch(requested.last_fetched_epoch)
+    def _get_partition(self, params: PartitionParams) -> Partition:
+        partitions, topic = self._api.partitions, params.topic
+        if isinstance(topic, str):
+            return partitions.get(topic, params.index)
+        if topic == self._topic_id:
+            partition = partitions.find((self._topic_name, params.index))
+            if partition is not None and partition.topic_id == topic:
+                return partition
+        topic_image = self._api.image().topics_by_id.get(topic)
+        if topic_image is None:
+            raise UnknownTopicId
+        self._topic_id, self._topic_name = topic, topic_image.name
+        partition = partitions.get(self._topic_name, params.index)
+        if partition.topic_id != topic:
+            raise InconsistentTopicIdRequested
+        return partition
+
+    def _read_log(self, partition: Partition, cached: CachedPartition, result: PartitionResult) -> None:
+        params, log = cached.params, partition.log
+        partition.ensure_leader(params.current_leader_epoch)
+        offsets = log.offsets
+        result.high_watermark = offsets.high_watermark
+        result.last_stable_offset = offsets.last_stable_offset
+        result.log_start_offset = offsets.log_start_offset
+        if params.last_fetched_epoch >= 0:
+            epoch, end_offset = log.end_offset_for_epoch(params.last_fetched_epoch)
             if epoch < 0:
-                raise OffsetOutOfRange(requested.fetch_offset, log.log_start_offset, log.log_end_offset)
-            if epoch < requested.last_fetched_epoch or end_offset < requested.fetch_offset:
-                data.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
-                self._must_respond_now = True
-                return data
-        max_offset = partition.visible_end_offset(partition.fetch_upper_bound(self._isolation_level), self._scan_budget)
-        read_result = log.read(
-            requested.fetch_offset,
-            max_bytes=max(0, min(requested.max_bytes, self._max_bytes - self._bytes_read)),
+                raise OffsetOutOfRange(params.fetch_offset, offsets.log_start_offset, offsets.log_end_offset)
+            if epoch < params.last_fetched_epoch or end_offset < params.fetch_offset:
+                result.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
+                self._min_bytes = 0
+                return
+        max_offset = offsets.last_stable_offset if self._is_read_committed else offsets.high_watermark
+        if log.delivery is not None:
+            self.scheduled.add(cached)
+            max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
+        records = log.read(
+            params.fetch_offset,
+            max_bytes=max(0, min(params.max_bytes, self._max_bytes - self._bytes_read)),
             max_offset=max_offset,
             min_one_batch=not self._bytes_read,
         )
-        if read_result.region is not None:
-            data.records = self._regions[key] = read_result.region
-            self._bytes_read += len(read_result.region)
-        if self._isolation_level == READ_COMMITTED:
-            data.aborted_transactions = [
-                AbortedTransaction(producer_id=producer_id, first_offset=first_offset)
-                for producer_id, first_offset in log.transactions.collect_aborted_for_fetch(
-                    requested.fetch_offset, read_result
-                )
-            ]
-        return data
+        result.region, result.size = records.region, records.size
+        self._bytes_read += records.size
+        if self._is_read_committed:
+            result.aborted_transactions = (
+                log.transactions.collect_aborted_for_fetch(params.fetch_offset, records) if records.size else []
+            )
 
-    def _release_region(self, key: FetchPartitionKey) -> None:
-        region = self._regions.pop(key, None)
-        if region is not None:
-            self._bytes_read -= len(region)
-            region.release()
+    def _handle_error(
+        self, params: PartitionParams, partition: Partition | None, failure: Exception
+    ) -> PartitionResult:
+        api, topic = self._api, partition.tp.topic if partition is not None else None
+        self._min_bytes = 0
+        api.partitions.topic_stats.record_fetch_error(topic, failure)
+        if isinstance(failure, StorageFailure):
+            api.partitions.handle_storage_failure(failure)
+        code = to_error_code(failure, self._context)
+        if code is ErrorCode.KAFKA_STORAGE_ERROR and self._context.api_version < FIRST_VERSION_WITH_STORAGE_ERROR:
+            code = ErrorCode.NOT_LEADER_OR_FOLLOWER
+        result = PartitionResult(params.topic, params.index)
+        result.error_code = code.value
+        leader = api.leader_hints.get_current_leader(topic, params.index, failure)
+        if leader is not None:
+            leader_id, leader_epoch = leader
+            result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
+            self.leader_ids.add(leader_id)
+        return result
+
+    def _discard(self, result: PartitionResult) -> None:
+        self._bytes_read -= result.size
+        result.release()
 
     def release(self) -> None:
-        """Release all regions of a response that will not be sent."""
-        for region in self._regions.values():
-            region.release()
+        """Release the regions of all results."""
+        for result in self._results.values():
+            result.release()

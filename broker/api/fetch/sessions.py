@@ -5,16 +5,22 @@ and send a full fetch.
 
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
 been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless.
+
+A request reads only the *active* partitions of its session. A partition becomes *idle* once the client has all of its
+records and offsets, and active again when the partition changes or a request names it. The cost of a request therefore
+does not depend on the number of idle partitions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Hashable
+from typing import Final
 
+from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.runtime.instruments import TopicStats
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import FIRST_VERSION_WITH_TOPIC_IDS, FastFetchPartition, TopicKey
-from odradek.protocol.messages.fetch import FetchRequest, PartitionData
+from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
 from odradek.storage.env.clock import Rng
 
 NO_SESSION_ID: Final = 0
@@ -23,124 +29,144 @@ FINAL_EPOCH: Final = -1
 MAX_EPOCH: Final = 2**31 - 1
 EVICTABLE_AFTER_IDLE_MS: Final = 120_000
 
-FetchPartitionKey = tuple[TopicKey, int]
-"""(topic, partition index). The topic is a name, or an id from v13 on."""
-RequestedTopics = list[tuple[TopicKey, list[FastFetchPartition]]]
-"""A request's per-partition fetch parameters, grouped by topic.
-
-The parameters are (partition index, current leader epoch, fetch offset, last fetched epoch, max bytes).
-"""
-
 
 class CachedPartition:
     """A partition's fetch parameters and the state last returned to the client."""
 
-    __slots__ = (
-        "fetch_offset",
-        "had_error",
-        "high_watermark",
-        "key",
-        "last_fetched_epoch",
-        "leader_epoch",
-        "log_start_offset",
-        "max_bytes",
-        "partition_index",
-    )
+    __slots__ = ("_session", "high_watermark", "is_active", "log_start_offset", "order", "params", "stats", "watched")
 
-    def __init__(self, key: FetchPartitionKey, params: FastFetchPartition) -> None:
-        self.key = key
-        self.partition_index, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
-        self.high_watermark = -1
+    def __init__(self, session: FetchSession, params: PartitionParams) -> None:
+        self._session = session
+        self.params = params
+        self.order = session.next_order()  # partitions are read in ascending order
+        self.high_watermark = -1  # also -1 after an error, so that the first result without one is reported
         self.log_start_offset = -1
-        self.had_error = False
+        self.is_active = True
+        self.watched: Partition | None = None  # set from a read until the next change; always set while idle
+        self.stats: TopicStats | None = None  # of the partition that was last read
 
-    def update_request_params(self, params: FastFetchPartition) -> None:
-        """Update the fetch parameters from an incremental request."""
-        _, self.leader_epoch, self.fetch_offset, self.last_fetched_epoch, self.max_bytes = params
+    def watch(self, partition: Partition) -> None:
+        """Have `wake` called on the partition's next change."""
+        self.watched = partition
+        self.stats = partition.stats
+        partition.waiters.add(self)
 
-    def must_include_in_response(self, data: PartitionData, update_cache: bool) -> bool:
-        """Return True if an incremental response must include this partition.
+    def unwatch(self) -> None:
+        """Stop watching the partition."""
+        if self.watched is not None:
+            self.watched.waiters.discard(self)
+            self.watched = None
 
-        A partition is included if it has records, an error or changed offsets. It is also included in the first
-        response after an error clears.
+    def wake(self, key: Hashable) -> None:
+        """Handle a change of the partition. Later changes cost nothing, even if the session has been abandoned."""
+        session = self._session
+        session.activate(self)
+        self.unwatch()
+        if session.fetch is not None:
+            session.fetch.wake(self)
 
-        Args:
-            data: The partition's read result.
-            update_cache: Whether to store the offsets and error state of `data`, for comparison with the next result.
-        """
-        has_error = bool(data.error_code)
-        must_include = (
-            has_error
-            or self.had_error
-            or bool(data.records)
-            or data.high_watermark != self.high_watermark
-            or data.log_start_offset != self.log_start_offset
-            or data.preferred_read_replica >= 0
-            or data.diverging_epoch.epoch >= 0
+    def must_respond(self, result: PartitionResult) -> bool:
+        """Return whether an incremental response must include a result."""
+        return (
+            result.size > 0
+            or result.error_code != 0
+            or result.high_watermark != self.high_watermark
+            or result.log_start_offset != self.log_start_offset
+            or result.diverging_epoch is not None
         )
-        if update_cache:
-            self.had_error = has_error
-            self.high_watermark = data.high_watermark
-            self.log_start_offset = data.log_start_offset
-        return must_include
 
 
 class FetchSession:
-    """The partitions that one client fetches, in read order."""
+    """The partitions that one client fetches. A sessionless fetch uses a session that is never cached."""
 
-    __slots__ = ("epoch", "id", "last_used_ms", "partitions", "uses_topic_ids")
+    __slots__ = (
+        "_idle_counts",
+        "_last_order",
+        "active",
+        "epoch",
+        "fetch",
+        "id",
+        "is_cached",
+        "last_used_ms",
+        "partitions",
+        "uses_topic_ids",
+    )
 
-    def __init__(
-        self, session_id: int, uses_topic_ids: bool, partitions: dict[FetchPartitionKey, CachedPartition], now_ms: float
-    ) -> None:
-        self.id = session_id
+    def __init__(self, uses_topic_ids: bool) -> None:
+        self.id = NO_SESSION_ID
+        self.epoch = 1  # expected in the next request
         self.uses_topic_ids = uses_topic_ids
-        self.partitions = partitions
-        self.epoch = 1
-        self.last_used_ms = now_ms
+        self.is_cached = False
+        self.last_used_ms = 0.0
+        self.partitions: dict[tuple[TopicKey, int], CachedPartition] = {}
+        self.active: list[CachedPartition] = []
+        self.fetch: DelayedOperation | None = None  # the latest request, until it ends
+        self._idle_counts: dict[TopicStats, int] = {}  # idle partitions by topic, which count as fetched in the metrics
+        self._last_order = 0
 
-    def update(self, topics: RequestedTopics, forgotten: Iterable[FetchPartitionKey]) -> None:
-        """Apply an incremental request's added, updated and forgotten partitions.
+    def next_order(self) -> int:
+        """Return a position at the end of the read order."""
+        self._last_order += 1
+        return self._last_order
 
-        Idempotent unless a partition is both forgotten and requested.
-        """
+    def update(self, request: FetchParams) -> None:
+        """Apply a request's forgotten, added and updated partitions. For duplicates, the last entry wins."""
         partitions = self.partitions
-        for key in forgotten:
-            partitions.pop(key, None)
-        for topic, partition_params in topics:
-            for params in partition_params:
-                key = (topic, params[0])
-                cached = partitions.get(key)
-                if cached is None:
-                    partitions[key] = CachedPartition(key, params)
-                else:
-                    cached.update_request_params(params)
+        if request.forgotten:
+            for key in request.forgotten:
+                cached = partitions.pop(key, None)
+                if cached is not None:
+                    self.activate(cached)  # removes it from the idle counts
+                    cached.unwatch()
+                    cached.is_active = False
+            self.active = [remaining for remaining in self.active if remaining.is_active]
+        for params in request.partitions:
+            cached = partitions.get((params.topic, params.index))
+            if cached is None:
+                cached = partitions[params.topic, params.index] = CachedPartition(self, params)
+                self.active.append(cached)
+            else:
+                cached.params = params
+                self.activate(cached)
 
-    def increment_epoch(self) -> None:
-        """Increment the expected epoch, wrapping around to 1."""
-        self.epoch = self.epoch + 1 if self.epoch < MAX_EPOCH else 1
+    def activate(self, cached: CachedPartition) -> None:
+        """Make the next request read a partition."""
+        if not cached.is_active and cached.watched is not None:
+            cached.is_active = True
+            self.active.append(cached)
+            stats = cached.watched.stats
+            self._idle_counts[stats] -= 1
+            if not self._idle_counts[stats]:
+                del self._idle_counts[stats]
 
-    def move_to_end(self, keys: Iterable[FetchPartitionKey]) -> None:
-        """Move partitions that returned data to the end, so that a busy partition cannot starve the others."""
-        partitions = self.partitions
-        for key in keys:
-            if key in partitions:
-                partitions[key] = partitions.pop(key)
+    def record_response(self, results: dict[CachedPartition, PartitionResult]) -> None:
+        """Remember what the client is being sent, and make the partitions idle on which it has caught up."""
+        idle_counts = self._idle_counts
+        for stats, count in idle_counts.items():
+            stats.fetch_requests += count
+        for cached, result in results.items():
+            cached.high_watermark = result.high_watermark
+            cached.log_start_offset = result.log_start_offset
+            partition = cached.watched
+            if result.size:
+                cached.order = self.next_order()  # so that a busy partition cannot starve the others
+            elif (
+                partition is not None
+                and cached.params.fetch_offset >= result.high_watermark
+                and not cached.must_respond(result)
+                and partition.log.delivery is None  # appending a scheduled record wakes no watchers
+            ):
+                cached.is_active = False
+                idle_counts[partition.stats] = idle_counts.get(partition.stats, 0) + 1
+        self.active = [cached for cached in self.active if cached.is_active]
 
-
-class FetchContext(NamedTuple):
-    """The partitions to read for one request, and their session if there is one."""
-
-    error: ErrorCode
-    partitions: dict[FetchPartitionKey, CachedPartition]
-    session: FetchSession | None
-    should_create_session: bool
-    epoch: int = INITIAL_EPOCH
-    """The epoch that the session expects in the client's next request."""
-
-    def is_stale(self) -> bool:
-        """Return True if the session received a newer request while this request was delayed."""
-        return self.session is not None and self.session.epoch != self.epoch
+    def close_if_unused(self) -> None:
+        """Drop all partitions, unless the session is cached or serving a request."""
+        if not self.is_cached and self.fetch is None:
+            for cached in self.partitions.values():
+                cached.unwatch()
+            self.partitions.clear()
+            self.active.clear()
 
 
 def random_session_id(rng: Rng) -> int:
@@ -176,59 +202,50 @@ class FetchSessionCache:
         """Total number of cached partitions across all sessions."""
         return sum(len(session.partitions) for session in self._sessions.values())
 
-    def new_context(self, request: FetchRequest, version: int) -> FetchContext:
-        """Create a request's fetch context, updating or closing its session.
+    def resolve(self, request: FetchParams) -> FetchSession | ErrorCode:
+        """Apply a request to its session.
 
-        If the context's `error` is set, the caller must return it as the response's top-level error. The client then
-        retries with a full fetch.
+        Args:
+            request: An incremental request, or a full one, which closes the session that it names.
+
+        Returns:
+            The updated session, a new uncached one for a full request, or the response's top-level error.
         """
-        uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS
-        epoch = request.session_epoch
-        topics = extract_requested_topics(request, uses_topic_ids)
-        if epoch in (INITIAL_EPOCH, FINAL_EPOCH):
-            self._sessions.pop(request.session_id, None)
-            return FetchContext(ErrorCode.NONE, build_cached_partitions(topics), None, epoch == INITIAL_EPOCH)
         session = self._sessions.get(request.session_id)
+        if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
+            if session is not None:
+                self._remove(session)
+            session = FetchSession(request.uses_topic_ids)
+            session.update(request)
+            return session
         if session is None:
-            return _build_error_context(ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
-        if session.epoch != epoch:
-            return _build_error_context(ErrorCode.INVALID_FETCH_SESSION_EPOCH)
-        if session.uses_topic_ids != uses_topic_ids:
-            return _build_error_context(ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
-        session.update(topics, extract_forgotten_partitions(request, uses_topic_ids))
-        self.advance_epoch(session)
-        if not session.partitions:
-            del self._sessions[session.id]
-            return FetchContext(ErrorCode.NONE, {}, None, False)
-        return FetchContext(ErrorCode.NONE, session.partitions, session, False, session.epoch)
-
-    def find(self, session_id: int, epoch: int, version: int) -> FetchSession | None:
-        """Return a request's session, or None if the id, the epoch or the use of topic ids does not match."""
-        session = self._sessions.get(session_id)
-        if (
-            session is None
-            or session.epoch != epoch
-            or session.uses_topic_ids != (version >= FIRST_VERSION_WITH_TOPIC_IDS)
-        ):
-            return None
-        return session
-
-    def advance_epoch(self, session: FetchSession) -> None:
-        """Increment the session's epoch and mark it as most recently used."""
-        session.increment_epoch()
+            return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+        if session.epoch != request.session_epoch:
+            return ErrorCode.INVALID_FETCH_SESSION_EPOCH
+        if session.uses_topic_ids != request.uses_topic_ids:
+            return ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
+        session.update(request)
+        session.epoch = session.epoch + 1 if session.epoch < MAX_EPOCH else 1
         session.last_used_ms = self._now_ms()
         self._sessions[session.id] = self._sessions.pop(session.id)
-
-    def create(self, partitions: dict[FetchPartitionKey, CachedPartition], version: int) -> FetchSession | None:
-        """Create a session for a full fetch. Return None if the cache is full and nothing can be evicted."""
-        if len(self._sessions) >= self._max_sessions and not self._try_evict(len(partitions)):
-            return None
-        session_id = self._new_session_id()
-        while session_id == NO_SESSION_ID or session_id in self._sessions:
-            session_id = self._new_session_id()
-        session = FetchSession(session_id, version >= FIRST_VERSION_WITH_TOPIC_IDS, partitions, self._now_ms())
-        self._sessions[session_id] = session
+        if not session.partitions:
+            self._remove(session)
+            session.id = NO_SESSION_ID
         return session
+
+    def try_add(self, session: FetchSession) -> None:
+        """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
+        if len(self._sessions) < self._max_sessions or self._try_evict(len(session.partitions)):
+            while session.id == NO_SESSION_ID or session.id in self._sessions:
+                session.id = self._new_session_id()
+            session.is_cached = True
+            session.last_used_ms = self._now_ms()
+            self._sessions[session.id] = session
+
+    def _remove(self, session: FetchSession) -> None:
+        del self._sessions[session.id]
+        session.is_cached = False
+        session.close_if_unused()
 
     def _try_evict(self, new_partition_count: int) -> bool:
         if not self._sessions:
@@ -238,48 +255,6 @@ class FetchSessionCache:
             candidate = min(self._sessions.values(), key=lambda session: len(session.partitions))
             if len(candidate.partitions) >= new_partition_count:
                 return False
-        del self._sessions[candidate.id]
+        self._remove(candidate)
         self.evicted_count += 1
         return True
-
-
-def build_cached_partitions(topics: RequestedTopics) -> dict[FetchPartitionKey, CachedPartition]:
-    """Index the requested partitions in request order. For duplicates, the last entry wins."""
-    return {
-        (topic, params[0]): CachedPartition((topic, params[0]), params)
-        for topic, partition_params in topics
-        for params in partition_params
-    }
-
-
-def extract_requested_topics(request: FetchRequest, uses_topic_ids: bool) -> RequestedTopics:
-    """Return the per-partition fetch parameters of a decoded request."""
-    return [
-        (
-            topic.topic_id if uses_topic_ids else topic.topic,
-            [
-                (
-                    partition.partition,
-                    partition.current_leader_epoch,
-                    partition.fetch_offset,
-                    partition.last_fetched_epoch,
-                    partition.partition_max_bytes,
-                )
-                for partition in topic.partitions
-            ],
-        )
-        for topic in request.topics
-    ]
-
-
-def extract_forgotten_partitions(request: FetchRequest, uses_topic_ids: bool) -> list[FetchPartitionKey]:
-    """Return the partitions that a decoded request removes from its session."""
-    return [
-        (topic.topic_id if uses_topic_ids else topic.topic, partition)
-        for topic in request.forgotten_topics_data
-        for partition in topic.partitions
-    ]
-
-
-def _build_error_context(error: ErrorCode) -> FetchContext:
-    return FetchContext(error, {}, None, False)

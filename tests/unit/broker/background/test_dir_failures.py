@@ -13,10 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
-from odradek.broker.api.fetch.sessions import FetchSessionCache
-from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.metadata.image import MetadataDelta, TopicImage, iter_partition_deltas
@@ -26,7 +23,6 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig, LogManagerConfig
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
@@ -37,6 +33,7 @@ from tests.support.prerequisites import skip_if_in_memory
 from tests.support.recording_watcher import RecordingWatcher
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import append_marker
+from tests.unit.broker.api.fetch.test_handler import Consumer
 
 KAFKA_STORAGE_ERROR = 56
 BATCH_BYTES = len(build_batch([(b"k", b"v")], timestamp=NOW_MS))
@@ -76,19 +73,9 @@ class DirFailureHarness:
 
     async def fetch(self, offset: int, isolation_level: int = 0) -> int:
         """Fetch from the failing partition and return the error code."""
-        sessions = FetchSessionCache(10, lambda: 1, lambda: 0.0)
-        api = FetchApi(self.host.manager, self.host.image, sessions, LeaderHints(self.host.image), 1 << 20)
-        request_partition = FetchPartition(
-            partition=self.bad.tp.partition, fetch_offset=offset, partition_max_bytes=1 << 20
+        response = await Consumer(self.host).fetch(
+            ("t", self.bad.tp.partition, offset), version=11, isolation_level=isolation_level
         )
-        request = FetchRequest(
-            max_wait_ms=0,
-            min_bytes=1,
-            max_bytes=1 << 20,
-            isolation_level=isolation_level,
-            topics=[FetchTopic(topic="t", partitions=[request_partition])],
-        )
-        response = await api.fetch(request, request_context(ApiKey.FETCH, 11))
         [[partition_response]] = [topic.partitions for topic in response.responses]
         if partition_response.records:
             partition_response.records.release()

@@ -5,17 +5,30 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from odradek.broker.network.send_queue import MAX_COALESCE_BYTES, MAX_PREFETCH_FILES, SendQueue, SendStatus
+from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.network.send_queue import (
+    MAX_COALESCE_BYTES,
+    MAX_GATHER_BYTES,
+    MAX_PREFETCH_FILES,
+    SendQueue,
+    SendStatus,
+)
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 from tests.support.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def frozen_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.network.send_queue.monotonic_ns", lambda: 0)
 
 
 class Region:
@@ -232,14 +245,25 @@ def test_small_cached_region_is_coalesced(spy: SendfileSpy, tmp_path: Path) -> N
 
 
 @pytest.mark.pure
-def test_regions_over_copy_limits_use_sendfile(spy: SendfileSpy) -> None:
-    regions = [spy.region(0, MAX_COALESCE_BYTES + 1), *(spy.region(9, MAX_COALESCE_BYTES) for _ in range(5))]
+def test_only_large_regions_use_sendfile_and_copies_are_bounded(spy: SendfileSpy, tmp_path: Path) -> None:
+    skip_if_in_memory(tmp_path)
+    spy.server_socket.setblocking(False)
+    regions = [spy.region(0, MAX_COALESCE_BYTES + 1), *(spy.region(start, MAX_COALESCE_BYTES) for start in range(50))]
+    expected = b"".join(region.read() for region in regions)
     spy.send_queue.add(regions)
     received = bytearray()
-    while spy.send_queue.flush() is not SendStatus.DRAINED or len(received) < sum(map(len, regions)):
+    while spy.send_queue.flush() is not SendStatus.DRAINED or len(received) < len(expected):
+        uncopied_bytes = sum(len(region) for region in regions if region._file is not None)
+        assert spy.send_queue.size_bytes - uncopied_bytes <= MAX_GATHER_BYTES + MAX_COALESCE_BYTES
         received += spy.client_socket.recv(1 << 20)
-    assert received == spy.content[: MAX_COALESCE_BYTES + 1] + 5 * spy.content[9 : 9 + MAX_COALESCE_BYTES]
-    assert spy.sendfile_calls >= 2, "the large region and the one over the copy limit"
+    assert received == expected and spy.sendfile_calls == 1
+
+
+def test_flush_yields_when_its_time_slice_ends(harness: PrefetchHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.network.send_queue.monotonic_ns", count(0, TIME_SLICE_NS).__next__)
+    harness.send_queue.add([Region(harness.fd, 0, 2 * MIB)])
+    assert harness.send_queue.flush() is SendStatus.YIELDED and harness.send_queue.size_bytes == MIB
+    assert harness.send_queue.flush() is SendStatus.DRAINED
 
 
 def test_small_uncached_region_is_not_copied(spy: SendfileSpy, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,72 +10,9 @@ import pytest
 from odradek.broker.partition.purgatory import (
     HEAP_PURGE_THRESHOLD,
     MAX_OPERATIONS_PER_ITERATION,
-    AwaitableOperation,
     DelayedOperation,
     Purgatory,
-    PurgatoryEntry,
 )
-
-
-@pytest.fixture
-async def purgatory() -> Purgatory:
-    return Purgatory(asyncio.get_running_loop())
-
-
-def make_waiter(purgatory: Purgatory, wait_ms: int = 60_000) -> AwaitableOperation:
-    return AwaitableOperation(purgatory, asyncio.get_running_loop(), wait_ms)
-
-
-async def test_wake_ends_wait_and_reports_changes(purgatory: Purgatory) -> None:
-    waiter = make_waiter(purgatory)
-    waiting = asyncio.ensure_future(waiter.wait())
-    await asyncio.sleep(0)
-    assert not waiting.done()
-    waiter.wake("a")
-    waiter.wake("b")
-    assert await waiting
-    assert waiter.take_changes() == {"a", "b"} and not waiter.take_changes()
-
-
-async def test_wake_before_wait_is_not_lost(purgatory: Purgatory) -> None:
-    waiter = make_waiter(purgatory)
-    waiter.wake("a")
-    assert await waiter.wait()
-
-
-async def test_already_taken_change_does_not_end_wait(purgatory: Purgatory) -> None:
-    waiter = make_waiter(purgatory)
-    waiter.wake("a")
-    assert waiter.take_changes() == {"a"}
-    waiting = asyncio.ensure_future(waiter.wait())
-    for _ in range(5):
-        await asyncio.sleep(0)
-    assert not waiting.done()
-    waiter.wake("b")
-    assert await waiting and waiter.take_changes() == {"b"}
-
-
-async def test_expired_wait_returns_false(purgatory: Purgatory) -> None:
-    waiter = make_waiter(purgatory, 10)
-    assert not await waiter.wait()
-    assert not await waiter.wait()
-
-
-async def test_wake_after_cancelled_wait_is_safe(purgatory: Purgatory) -> None:
-    waiter = make_waiter(purgatory)
-    waiting = asyncio.ensure_future(waiter.wait())
-    await asyncio.sleep(0)
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    assert waiting.cancelled()
-    waiter.wake("a")
-    await asyncio.sleep(0)
-    assert waiter.take_changes() == {"a"}
-    waiter.close()
-    assert not tracked_operations(purgatory)
-
-
-# --- requests without a task ---
 
 
 class RecordingOperation(DelayedOperation):
@@ -120,11 +57,14 @@ async def test_failing_operation_does_not_affect_others(caplog: pytest.LogCaptur
     purgatory = Purgatory(asyncio.get_running_loop())
     broken, healthy = RecordingOperation(purgatory), RecordingOperation(purgatory)
     broken.failure = ValueError("broken")
+    outcomes: list[object] = []
+    broken.set_callbacks(outcomes.append, outcomes.append)
     for operation in (broken, healthy):
         purgatory.add(operation, 60_000)
         operation.wake("a")
     await asyncio.sleep(0)
     assert healthy.checks and "broken" in caplog.text
+    assert outcomes == [broken.failure] and tracked_operations(purgatory) == {healthy}
 
 
 @pytest.mark.pure  # compiled classes cannot be subclassed
@@ -269,7 +209,7 @@ async def test_stale_ticks_are_bounded() -> None:
     assert len(purgatory._tick_heap) <= HEAP_PURGE_THRESHOLD + 2
 
 
-def tracked_operations(purgatory: Purgatory) -> set[PurgatoryEntry]:
+def tracked_operations(purgatory: Purgatory) -> set[DelayedOperation]:
     return set().union(*purgatory._buckets.values())
 
 

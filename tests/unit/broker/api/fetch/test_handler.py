@@ -1,4 +1,4 @@
-"""Tests for both Fetch paths against real logs: limits, isolation, errors, sessions and long polls."""
+"""Tests for Fetch against real logs: limits, isolation, errors, sessions and long polls."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.handler import FetchApi
+from odradek.broker.api.fetch.handler import DelayedFetch, FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.network.route import FALLBACK, RequestContext
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.rates import QuotaWindows
@@ -21,7 +20,8 @@ from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.headers import encode_request_header, encode_response_header
+from odradek.protocol.fast.fetch import FetchResult, decode_fetch_request, encode_fetch_response
+from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import (
     FetchPartition,
     FetchRequest,
@@ -50,9 +50,8 @@ BATCH_BYTES = len(batch())
 class Consumer:
     """Calls the Fetch handler directly, without a socket."""
 
-    def __init__(self, hosted: PartitionHost, *, use_fast_path: bool = False) -> None:
+    def __init__(self, hosted: PartitionHost) -> None:
         self.hosted = hosted
-        self.use_fast_path = use_fast_path
         ids = count(1)
         self.sessions = FetchSessionCache(4, lambda: next(ids), lambda: 0.0)
         self.api = FetchApi(hosted.manager, hosted.image, self.sessions, LeaderHints(hosted.image), MAX_BYTES)
@@ -94,38 +93,22 @@ class Consumer:
             topics=topics,
             forgotten_topics_data=[ForgottenTopic(topic=name, partitions=[0]) for name in forget],
         )
-        context = request_context(ApiKey.FETCH, version)
-        context.request_quotas = request_quotas
-        if self.use_fast_path:
-            return await self.fetch_on_fast_path(request, context)
-        return await self.api.fetch(request, context)
-
-    async def fetch_on_fast_path(self, request: FetchRequest, request_context: RequestContext) -> FetchResponse:
-        """Pass an encoded request to the fast path and return the decoded response."""
-        version = request_context.api_version
-        header = encode_request_header(ApiKey.FETCH, version, request_context.correlation_id, request_context.client_id)
-        frame = memoryview(header + encode_bytes(request, version))
-        fast_path = self.api.routes()[0].fast_path
-        requested = fast_path.parse(frame) if fast_path is not None else None
-        assert fast_path is not None and requested is not None
-        assert requested[:3] == (version, request_context.correlation_id, request_context.client_id)
-        buffers = fast_path.serve(requested, request_context)
-        if buffers is FALLBACK:
-            return await self.api.fetch(request, request_context)
-        if not isinstance(buffers, list):
-            delayed, response_future = buffers, asyncio.get_running_loop().create_future()
-            delayed.set_callbacks(response_future.set_result, response_future.set_exception)
+        result = self.begin(request, version, request_quotas)
+        if isinstance(result, DelayedFetch):
+            delayed, future = result, asyncio.get_running_loop().create_future()
+            delayed.set_callbacks(future.set_result, future.set_exception)
             try:
-                buffers = await response_future
+                result = await future
             except asyncio.CancelledError:
                 delayed.cancel()
                 raise
-            if isinstance(buffers, FetchResponse):
-                return buffers
-        encoded = join_buffers(buffers)
-        prefix = encode_response_header(ApiKey.FETCH, request_context.api_version, request_context.correlation_id)
-        assert encoded[:4] == (len(encoded) - 4).to_bytes(4, "big") and encoded[4:].startswith(prefix)
-        return decode(FetchResponse, request_context.api_version, encoded, 4 + len(prefix))
+        return to_message(result, version)
+
+    def begin(self, request: FetchRequest, version: int, request_quotas: RequestQuotas | None = None) -> Any:
+        """Return the handler's response or delayed operation."""
+        context = request_context(ApiKey.FETCH, version)
+        context.request_quotas = request_quotas
+        return self.api.fetch(decode_fetch_request(memoryview(encode_bytes(request, version)), 0, version), context)
 
     async def fetch_partition(self, *requested: tuple[str, int, int], **options: Any) -> PartitionData:
         response = await self.fetch(*requested, **options)
@@ -133,9 +116,17 @@ class Consumer:
         return data
 
 
-@pytest.fixture(params=[False, True], ids=["general path", "fast path"])
-async def consumer(hosted: PartitionHost, request: pytest.FixtureRequest) -> Consumer:
-    return Consumer(hosted, use_fast_path=request.param)
+@pytest.fixture
+async def consumer(hosted: PartitionHost) -> Consumer:
+    return Consumer(hosted)
+
+
+def to_message(result: FetchResult, version: int) -> FetchResponse:
+    """Encode a response and decode it as a client would."""
+    encoded = join_buffers(encode_fetch_response(result, version, 7))
+    prefix = (len(encoded) - 4).to_bytes(4, "big") + encode_response_header(ApiKey.FETCH, version, 7)
+    assert encoded.startswith(prefix)
+    return decode(FetchResponse, version, encoded, len(prefix))
 
 
 def join_buffers(buffers: list[Any]) -> bytes:
@@ -406,7 +397,7 @@ async def test_delayed_fetch_with_stale_epoch_returns_invalid_session_epoch(cons
     partition = consumer.hosted.create("t")
     session_id = (await consumer.fetch(("t", 0, 0), session=(0, 0))).session_id
     waiting = asyncio.ensure_future(consumer.fetch(session=(session_id, 1), max_wait_ms=60_000 if wakes_up else 20))
-    await wait_until(lambda: bool(partition.waiters))
+    await wait_until(lambda: all(session.fetch for session in consumer.sessions._sessions.values()))
     await consumer.fetch(session=(session_id, 2), forget=("t",))
     if wakes_up:
         partition.append(batch())

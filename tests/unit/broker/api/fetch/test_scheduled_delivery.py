@@ -31,9 +31,9 @@ async def broker(tmp_path: Path) -> AsyncIterator[ScheduledTopicHarness]:
     await broker.close()
 
 
-@pytest.fixture(params=[False, True], ids=["general path", "fast path"])
-async def consumer(broker: ScheduledTopicHarness, request: pytest.FixtureRequest) -> Consumer:
-    return Consumer(broker.host, use_fast_path=request.param)
+@pytest.fixture
+async def consumer(broker: ScheduledTopicHarness) -> Consumer:
+    return Consumer(broker.host)
 
 
 async def fetch_offsets(consumer: Consumer, offset: int = 0, **options: int) -> list[int]:
@@ -167,7 +167,7 @@ async def test_append_after_pending_record_does_not_wake_fetch(
     await wait_for_delayed_fetches(broker)
     (waiter,) = broker.partition.waiters
     await broker.produce(-1000)
-    assert not waiter.changed  # type: ignore[attr-defined]
+    assert broker.partition.waiters == {waiter}, "a woken waiter would have removed itself"
     poll_task.cancel()
 
 

@@ -61,7 +61,7 @@ async def test_long_log_is_scanned_in_executor_and_fetch_gets_partial_progress(
     broker: ScheduledTopicHarness,
 ) -> None:
     fill(broker)
-    poll_task = poll(Consumer(broker.host, use_fast_path=True))
+    poll_task = poll(Consumer(broker.host))
     await wait_for_delayed_fetches(broker)
     broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
     delivery = broker.partition.log.delivery
@@ -74,9 +74,8 @@ async def test_long_log_is_scanned_in_executor_and_fetch_gets_partial_progress(
     assert watermark(broker) == BATCH_COUNT + 1, "the pending batch found by the scan is scheduled"
 
 
-@pytest.mark.parametrize("use_fast_path", [False, True], ids=["general path", "fast path"])
 async def test_partitions_share_scan_budget_and_each_makes_progress(
-    broker: ScheduledTopicHarness, fs: FaultyFS, use_fast_path: bool
+    broker: ScheduledTopicHarness, fs: FaultyFS
 ) -> None:
     names = [f"many{number}" for number in range(20)]
     config = broker.host.configs[TOPIC]
@@ -86,7 +85,7 @@ async def test_partitions_share_scan_budget_and_each_makes_progress(
             partition.append(build_batch([(b"k", b"v")], timestamp=broker.now_ms + in_ms))
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     fs.reads.clear()
-    response = await Consumer(broker.host, use_fast_path=use_fast_path).fetch(*((name, 0, 0) for name in names))
+    response = await Consumer(broker.host).fetch(*((name, 0, 0) for name in names))
     watermarks = [partition.delivery.watermark for partition in partitions]
     assert min(watermarks) > 0 and len(fs.reads) >= len(names)
     assert MAX_STEPS // 2 < sum(watermarks) + STEPS_PER_READ * len(fs.reads) <= 2 * MAX_STEPS + len(names) * MIN_STEPS

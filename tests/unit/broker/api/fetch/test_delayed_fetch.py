@@ -1,9 +1,8 @@
-"""Tests that the Fetch fast path matches the general path byte for byte and waits without a task."""
+"""Tests for delayed fetches, and that skipping a session's idle partitions never changes a response."""
 
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -11,21 +10,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.broker.api.fetch.fast_path import DelayedFetch
-from odradek.broker.api.fetch.handler import FetchApi
-from odradek.broker.api.fetch.sessions import FetchSessionCache
-from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.network.route import FALLBACK
-from odradek.broker.partition.partition import READ_COMMITTED
+from odradek.broker.api.fetch.handler import MAX_READS_PER_ITERATION
+from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.config.views import LogConfig
-from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import decode, encode, encode_bytes
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, encode_response_header, pack_size_into
-from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic
-from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
+from odradek.storage.segment.region import FileRegion
+from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
-from tests.unit.broker.api.fetch.test_handler import BATCH_BYTES, batch, join_buffers
+from tests.unit.broker.api.fetch.test_handler import (
+    BATCH_BYTES,
+    Consumer,
+    batch,
+    offsets,
+    partition_responses,
+    to_message,
+    wait_until,
+)
 from tests.unit.broker.api.fetch.test_read_committed import begin_transaction, end_transaction
 
 TOPICS = ("a", "b")
@@ -34,48 +35,11 @@ MAX_BYTES = 4 * BATCH_BYTES
 VERSION = 17
 
 
-class Fetcher:
+class Fetcher(Consumer):
     """A Fetch handler with its own session cache over shared logs."""
 
-    def __init__(self, hosted: PartitionHost) -> None:
-        ids = count(1)
-        self.sessions = FetchSessionCache(4, lambda: next(ids), lambda: 0.0)
-        self.api = FetchApi(hosted.manager, hosted.image, self.sessions, LeaderHints(hosted.image), MAX_BYTES)
-        self.fast_path_count = 0
-
-    def fetch_general(self, request: FetchRequest, version: int) -> bytes:
-        sent = decode(FetchRequest, version, encode_bytes(request, version))
-        coro = self.api.fetch(sent, request_context(ApiKey.FETCH, version))
-        with pytest.raises(StopIteration) as stop_info:
-            coro.send(None)
-        return encode_response(stop_info.value.value, version)
-
-    def fetch_fast(self, request: FetchRequest, version: int) -> bytes:
-        outcome = self.begin(request, version)
-        if outcome is FALLBACK:
-            return self.fetch_general(request, version)
-        assert isinstance(outcome, list)
-        self.fast_path_count += 1
-        return join_buffers(outcome)
-
-    def begin(self, request: FetchRequest, version: int) -> Any:
-        fast_path = self.api.routes()[0].fast_path
-        assert fast_path is not None
-        requested = fast_path.parse(
-            memoryview(encode_request_header(ApiKey.FETCH, version, 7, "c") + encode_bytes(request, version))
-        )
-        return fast_path.serve(requested, request_context(ApiKey.FETCH, version)) if requested is not None else FALLBACK
-
-
-def encode_response(result: Any, version: int) -> bytes:
-    """Convert response buffers or a response object to the bytes that the dispatcher would send."""
-    if isinstance(result, list):
-        return join_buffers(result)
-    buffers: list[Any] = encode(
-        result, version, bytes(SIZE_PREFIX_BYTES) + encode_response_header(ApiKey.FETCH, version, 7)
-    )
-    pack_size_into(buffers[0], 0, sum(map(len, buffers)) - SIZE_PREFIX_BYTES)
-    return join_buffers(buffers)
+    def fetch_now(self, request: FetchRequest, version: int = VERSION) -> FetchResponse:
+        return to_message(self.begin(request, version), version)
 
 
 def fetch_topic(name: str, *rows: FetchPartition) -> FetchTopic:
@@ -90,7 +54,7 @@ topics = st.sampled_from((*TOPICS, "absent"))
 rows = st.builds(
     fetch_partition,
     st.integers(0, PARTITIONS),
-    st.integers(0, 12),
+    st.sampled_from([0, 0, 1, 1, 2, 3, 12]),
     current_leader_epoch=st.sampled_from([-1, -1, -1, 0, 1]),
     last_fetched_epoch=st.sampled_from([-1, -1, -1, -1, 0, 5]),
     partition_max_bytes=st.sampled_from([0, 1, BATCH_BYTES, 3 * BATCH_BYTES, MAX_BYTES]),
@@ -101,7 +65,6 @@ requests = st.builds(
     min_bytes=st.integers(0, 2),
     max_bytes=st.sampled_from([0, 1, 2 * BATCH_BYTES, MAX_BYTES]),
     isolation_level=st.sampled_from([0, READ_COMMITTED]),
-    session_epoch=st.sampled_from([-1, 0, 1, 1, 1]),  # 1 is replaced by the next expected epoch
     topics=st.lists(
         st.builds(lambda name, requested: fetch_topic(name, *requested), topics, st.lists(rows, max_size=3)), max_size=3
     ),
@@ -119,7 +82,7 @@ changes = st.tuples(
         ["append"] * 5
         + ["append scheduled", "advance clock", "toggle delivery mode"] * 2
         + ["abort", "commit"]
-        + ["delete records", "lose leadership", "regain leadership"]
+        + ["delete records", "lose leadership", "regain leadership", "bump epoch", "recreate"]
     ),
     st.sampled_from(TOPICS),
     st.integers(0, PARTITIONS - 1),
@@ -133,6 +96,11 @@ def apply_action(hosted: PartitionHost, action: str, name: str, index: int, prod
         hosted.set_leader(name, OTHER_ID, partition.leader_epoch)
     elif action == "regain leadership":
         hosted.set_leader(name, NODE_ID, partition.leader_epoch)
+    elif action == "bump epoch":
+        hosted.set_leader(name, NODE_ID, partition.leader_epoch + 1)
+    elif action == "recreate":
+        hosted.delete(name)
+        hosted.create(name, PARTITIONS, incarnation=producer_id + 2)
     elif action == "advance clock":
         hosted.timers.advance_ms(CLOCK_UNCERTAINTY_MS)
     elif action == "toggle delivery mode":
@@ -148,64 +116,33 @@ def apply_action(hosted: PartitionHost, action: str, name: str, index: int, prod
         end_transaction(partition, producer_id, commit=action == "commit")
 
 
-@given(
-    st.lists(st.one_of(requests, requests, changes), min_size=5, max_size=40),
-    st.sampled_from([4, 6, 7, 9, 11, 12, 13, VERSION]),
-)
+@given(st.lists(requests | changes, min_size=5, max_size=40), st.sampled_from([7, 9, 11, 12, 13, VERSION]))
 @settings(max_examples=50, deadline=None)
-def test_fast_and_general_paths_return_identical_responses(
+def test_skipping_idle_partitions_does_not_change_responses(
     tmp_path_factory: pytest.TempPathFactory, steps: list[Any], version: int
 ) -> None:
-    asyncio.run(compare_paths(tmp_path_factory.mktemp("logs"), steps, version))
+    asyncio.run(compare_with_full_scan(tmp_path_factory.mktemp("logs"), steps, version))
 
 
-async def compare_paths(path: Path, steps: list[Any], version: int) -> None:
+async def compare_with_full_scan(path: Path, steps: list[Any], version: int) -> None:
     hosted = PartitionHost(path)
     for name in TOPICS:
-        hosted.create(name, PARTITIONS)
-        hosted.manager.find((name, 0)).append(batch())  # type: ignore[union-attr]
-    general, fast = Fetcher(hosted), Fetcher(hosted)
-    epoch = 0
-    for number, step in enumerate(steps):
+        hosted.create(name, PARTITIONS).append(batch())
+    caught_up = [
+        fetch_topic(name, fetch_partition(0, 1, current_leader_epoch=0), fetch_partition(1, 0)) for name in TOPICS
+    ]
+    fetcher, reference = Fetcher(hosted), Fetcher(hosted)
+    for epoch, step in enumerate([FetchRequest(topics=caught_up), *steps]):
         if isinstance(step, tuple):
-            apply_action(hosted, *step, producer_id=number)
-            continue
-        if version < 7:
-            step.session_epoch = -1
-        elif step.session_epoch == 0:
-            epoch = 1
-        step.session_id = len(general.sessions) and 1 if step.session_epoch == 1 else 0
-        if step.session_epoch == 1:
-            step.session_id, step.session_epoch = max(general.sessions._sessions, default=9), epoch
-            epoch += 1
-        assert fast.fetch_fast(step, version) == general.fetch_general(step, version)
-        reported = [
-            [
-                (key, item.high_watermark, item.log_start_offset, item.had_error)
-                for key, item in session.partitions.items()
-            ]
-            for fetcher in (fast, general)
-            for session in fetcher.sessions._sessions.values()
-        ]
-        assert reported[: len(reported) // 2] == reported[len(reported) // 2 :]
+            apply_action(hosted, *step, producer_id=epoch)
+        request = FetchRequest() if isinstance(step, tuple) else step
+        request.session_id, request.session_epoch = 1, epoch
+        for session in reference.sessions._sessions.values():
+            for cached in session.partitions.values():
+                cached.wake(None)
+        assert fetcher.fetch_now(request, version) == reference.fetch_now(request, version)
     hosted.executors.close()
     hosted.logs.close(clean=False)
-
-
-async def test_typical_consumer_requests_use_fast_path(hosted: PartitionHost) -> None:
-    hosted.create("a").append(batch())
-    fetcher = Fetcher(hosted)
-    for isolation_level in (0, READ_COMMITTED):
-        fetcher.fetch_fast(
-            FetchRequest(isolation_level=isolation_level, topics=[fetch_topic("a", fetch_partition(0, 0))]), VERSION
-        )
-    assert fetcher.fast_path_count == 2
-    fetcher.fetch_fast(FetchRequest(session_epoch=0, topics=[fetch_topic("a", fetch_partition(0, 0))]), VERSION)
-    fetcher.fetch_fast(
-        FetchRequest(session_id=1, session_epoch=1, topics=[fetch_topic("a", fetch_partition(0, 1))]), VERSION
-    )
-    fetcher.fetch_fast(FetchRequest(session_id=1, session_epoch=2), VERSION)
-    assert fetcher.fast_path_count == 4
 
 
 class PendingFetch:
@@ -215,11 +152,9 @@ class PendingFetch:
         operation = fetcher.begin(request, VERSION)
         assert isinstance(operation, DelayedOperation)
         self.operation = operation
-        self.responses: list[bytes] = []
+        self.responses: list[FetchResponse] = []
         self.failures: list[Exception] = []
-        operation.set_callbacks(
-            lambda result: self.responses.append(encode_response(result, VERSION)), self.failures.append
-        )
+        operation.set_callbacks(lambda result: self.responses.append(to_message(result, VERSION)), self.failures.append)
 
 
 def incremental_request(epoch: int, *topics: FetchTopic, max_wait_ms: int = 60_000, min_bytes: int = 1) -> FetchRequest:
@@ -230,8 +165,15 @@ def incremental_request(epoch: int, *topics: FetchTopic, max_wait_ms: int = 60_0
 
 def create_fetcher_with_session(hosted: PartitionHost, *topics: FetchTopic) -> Fetcher:
     fetcher = Fetcher(hosted)
-    fetcher.fetch_general(FetchRequest(session_epoch=0, topics=list(topics)), VERSION)
+    fetcher.fetch_now(FetchRequest(session_epoch=0, topics=list(topics)), VERSION)
     return fetcher
+
+
+def assert_no_pending_fetch(partition: Partition) -> None:
+    """Sessions keep watching a partition between requests, but only until its next change."""
+    assert all(waiter._session.fetch is None for waiter in partition.waiters)  # type: ignore[attr-defined]
+    partition.wake_waiters()
+    assert not partition.waiters
 
 
 async def test_appends_in_one_loop_iteration_produce_one_response(hosted: PartitionHost) -> None:
@@ -244,8 +186,8 @@ async def test_appends_in_one_loop_iteration_produce_one_response(hosted: Partit
     partition.append(batch())
     assert not pending_fetch.responses
     await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
-    assert not partition.waiters
+    assert pending_fetch.responses == [reference.fetch_now(incremental_request(1, max_wait_ms=0), VERSION)]
+    assert_no_pending_fetch(partition)
 
 
 async def test_delayed_fetch_waits_for_min_bytes(hosted: PartitionHost) -> None:
@@ -259,11 +201,11 @@ async def test_delayed_fetch_waits_for_min_bytes(hosted: PartitionHost) -> None:
     assert not pending_fetch.responses
     partition.append(batch())
     await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
+    assert pending_fetch.responses == [reference.fetch_now(incremental_request(1, max_wait_ms=0), VERSION)]
 
 
 @pytest.mark.parametrize("action", ["deleted", "recreated", "leader changed", "records deleted"])
-async def test_partition_error_completes_delayed_fetch_on_general_path(hosted: PartitionHost, action: str) -> None:
+async def test_partition_error_completes_delayed_fetch(hosted: PartitionHost, action: str) -> None:
     partition = hosted.create("a")
     for _ in range(2):
         partition.append(batch())
@@ -271,13 +213,12 @@ async def test_partition_error_completes_delayed_fetch_on_general_path(hosted: P
         create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))) for _ in range(2)
     )
     for item in (fetcher, reference):
-        item.fetch_general(incremental_request(1, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
+        item.fetch_now(incremental_request(1, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
     pending_fetch = PendingFetch(
         fetcher, incremental_request(2, fetch_topic("a", fetch_partition(0, 2)), min_bytes=2 * BATCH_BYTES)
     )
     if action == "leader changed":
         hosted.set_leader("a", OTHER_ID, 1)
-        partition.wake_waiters()
     elif action == "records deleted":
         partition.append(batch())
         partition.delete_records(3)
@@ -287,9 +228,9 @@ async def test_partition_error_completes_delayed_fetch_on_general_path(hosted: P
             hosted.create("a", incarnation=2)
     await asyncio.sleep(0)
     assert pending_fetch.responses == [
-        reference.fetch_general(incremental_request(2, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
+        reference.fetch_now(incremental_request(2, fetch_topic("a", fetch_partition(0, 2)), max_wait_ms=0), VERSION)
     ]
-    assert not partition.waiters
+    assert_no_pending_fetch(partition)
 
 
 async def test_expired_fetch_returns_available_data(hosted: PartitionHost) -> None:
@@ -302,7 +243,7 @@ async def test_expired_fetch_returns_available_data(hosted: PartitionHost) -> No
     async with asyncio.timeout(5):
         while not pending_fetch.responses:  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0)
-    assert pending_fetch.responses == [reference.fetch_general(incremental_request(1, max_wait_ms=0), VERSION)]
+    assert pending_fetch.responses == [reference.fetch_now(incremental_request(1, max_wait_ms=0), VERSION)]
 
 
 async def test_expiry_includes_append_from_same_loop_iteration(hosted: PartitionHost) -> None:
@@ -316,21 +257,28 @@ async def test_expiry_includes_append_from_same_loop_iteration(hosted: Partition
     for pending_fetch in pending_fetches:
         pending_fetch.operation.expire()
     await asyncio.sleep(0)
-    result = fetchers[2].fetch_general(incremental_request(1, max_wait_ms=0), VERSION)
+    result = fetchers[2].fetch_now(incremental_request(1, max_wait_ms=0), VERSION)
     assert [pending_fetch.responses for pending_fetch in pending_fetches] == [[result], [result]]
-    assert not partition.waiters
+    assert_no_pending_fetch(partition)
 
 
-async def test_encoding_error_fails_delayed_fetch(hosted: PartitionHost) -> None:
-    partition = hosted.create("a")
-    pending_fetch = PendingFetch(
-        create_fetcher_with_session(hosted, fetch_topic("a", fetch_partition(0, 0))), incremental_request(1)
-    )
-    assert isinstance(pending_fetch.operation, DelayedFetch)
-    pending_fetch.operation._context.correlation_id = 1 << 31
+@pytest.mark.pure
+@pytest.mark.parametrize("is_delayed", [False, True])
+async def test_unexpected_error_fails_request_and_releases_regions(
+    hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch, is_delayed: bool
+) -> None:
+    partition, fetcher = hosted.create("a"), Fetcher(hosted)
+    released: list[FileRegion] = []
+    release = FileRegion.release
+    monkeypatch.setattr(FileRegion, "release", lambda region: (released.append(region), release(region)))
+    monkeypatch.setattr(type(partition.log.transactions), "collect_aborted_for_fetch", lambda *_: 1 / 0)
+    fetch = asyncio.ensure_future(fetcher.fetch(("a", 0, 0), max_wait_ms=60_000, isolation_level=READ_COMMITTED))
+    if is_delayed:
+        await wait_until(lambda: bool(partition.waiters))
     partition.append(batch())
-    await asyncio.sleep(0)
-    assert len(pending_fetch.failures) == 1 and not pending_fetch.responses and not partition.waiters
+    with pytest.raises(ZeroDivisionError):
+        await asyncio.wait_for(fetch, 5)
+    assert len(released) == 1 and not partition.waiters
 
 
 async def test_cancel_removes_waiter_without_callbacks(hosted: PartitionHost) -> None:
@@ -343,3 +291,55 @@ async def test_cancel_removes_waiter_without_callbacks(hosted: PartitionHost) ->
     pending_fetch.operation.cancel()
     await asyncio.sleep(0)
     assert not pending_fetch.responses and not pending_fetch.failures and not partition.waiters
+
+
+async def test_idle_partitions_are_counted_but_not_read(hosted: PartitionHost) -> None:
+    partition = hosted.create("a", 3)
+    fetcher = create_fetcher_with_session(hosted, fetch_topic("a", *(fetch_partition(index, 0) for index in range(3))))
+    partition.append(batch())
+    assert [cached.params.index for cached in fetcher.sessions._sessions[1].active] == [0]
+    fetcher.fetch_now(incremental_request(1))
+    assert (partition.stats.fetch_requests, partition.stats.bytes_out) == (6, BATCH_BYTES)
+
+
+async def test_partitions_that_change_during_the_wait_keep_session_order(hosted: PartitionHost) -> None:
+    partitions = [hosted.create(name) for name in TOPICS]
+    fetcher = create_fetcher_with_session(hosted, *(fetch_topic(name, fetch_partition(0, 0)) for name in TOPICS))
+    pending_fetch = PendingFetch(fetcher, incremental_request(1, min_bytes=2 * BATCH_BYTES))
+    for partition in reversed(partitions):
+        partition.append(batch())
+        await asyncio.sleep(0)
+    assert [topic.topic_id for topic in pending_fetch.responses[0].responses] == list(map(topic_id_for, TOPICS))
+
+
+async def test_closing_a_session_lets_its_delayed_fetch_complete(hosted: PartitionHost) -> None:
+    partition, idle = (hosted.create(name) for name in TOPICS)
+    fetcher = create_fetcher_with_session(hosted, *(fetch_topic(name, fetch_partition(0, 0)) for name in TOPICS))
+    pending_fetch = PendingFetch(fetcher, incremental_request(1))
+    fetcher.fetch_now(FetchRequest(session_id=1, session_epoch=-1))
+    partition.append(batch())
+    await asyncio.sleep(0)
+    assert [offsets(data) for data in partition_responses(pending_fetch.responses[0])] == [[0]]
+    assert not partition.waiters and not idle.waiters
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost, expires: bool) -> None:
+    indexes = range(2 * MAX_READS_PER_ITERATION + 1)
+    request = FetchRequest(topics=[fetch_topic("absent", *(fetch_partition(index, 0) for index in indexes))])
+    pending_fetch = PendingFetch(Fetcher(hosted), request)
+    if expires:
+        pending_fetch.operation.expire()
+    assert not pending_fetch.responses
+    await wait_until(lambda: bool(pending_fetch.responses))
+    assert [data.partition_index for data in partition_responses(pending_fetch.responses[0])] == list(indexes)
+
+
+async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: PartitionHost) -> None:
+    indexes = range(MAX_READS_PER_ITERATION + 1)
+    partition = hosted.create("a", len(indexes))
+    topic = fetch_topic("a", *(fetch_partition(index, 0) for index in indexes))
+    pending_fetch = PendingFetch(Fetcher(hosted), FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[topic]))
+    partition.append(batch())
+    await wait_until(lambda: bool(pending_fetch.responses))
+    assert offsets(partition_responses(pending_fetch.responses[0])[0]) == [0]
