@@ -23,7 +23,7 @@ from typing import Final
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded
 
-MAX_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
+MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
 
 
