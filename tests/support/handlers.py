@@ -9,19 +9,27 @@ from typing import Any
 from odradek.broker.api.dispatcher import load_declared_codec
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.runtime.tasks import start_inline
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
 from odradek.protocol.messages import RESPONSES
 
 
 async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
-    """Encode `request`, pass it to its route in `api`, and return the decoded response or None."""
+    """Encode `request`, pass it to its route in `api`, and return the decoded response or None.
+
+    Like a shared receive buffer, the frame is overwritten as soon as the handler suspends.
+    """
     api_key, version = request.API_KEY, context.api_version
     route = next(route for route in api.routes() if route.api_key == api_key)
     codec = route.codec or load_declared_codec(api_key)
-    result = route.handler(codec.decode(memoryview(bytearray(encode_bytes(request, version))), 0, version), context)
+    body = bytearray(encode_bytes(request, version))
+    result = route.handler(codec.decode(memoryview(body), 0, version), context)
     if inspect.isawaitable(result):
-        result = await result
+        is_done, result = start_inline(result)
+        if not is_done:
+            body[:] = bytes(len(body))
+            result = await result
     if isinstance(result, DelayedOperation):
         operation, future = result, asyncio.get_running_loop().create_future()
         operation.set_callbacks(future.set_result, future.set_exception)

@@ -179,17 +179,14 @@ class _FakeConnections:
             large_frame=bytearray(100),
             large_frame_received_bytes=60,
             send_queue=SimpleNamespace(size_bytes=7),
-            pending=object(),
-            muted=False,
-            context=SimpleNamespace(api_key=ApiKey.FETCH),
+            pending=[SimpleNamespace(context=SimpleNamespace(api_key=ApiKey.FETCH), outcome=None)],
             listener=listener,
         )
         yield SimpleNamespace(
             recv_buffer=b"",
             large_frame=None,
             send_queue=SimpleNamespace(size_bytes=0),
-            pending=None,
-            muted=False,
+            pending=[],
             listener=listener,
         )
 

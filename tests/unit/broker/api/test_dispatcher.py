@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from odradek.broker.api.dispatcher import RequestDispatcher
-from odradek.broker.network.connection import CloseConnection
-from odradek.broker.network.route import EncodedResponse, FastPath, RequestContext, Route
-from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.network.connection import CloseConnection, PendingRequest
+from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
+from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.instruments import BrokerStats
@@ -26,8 +25,6 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest, ListGroupsR
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.partition_host import LISTENER
 
-MUTE_DURATIONS_MS: list[int] = []
-CONNECTION: Any = SimpleNamespace(context=RequestContext(3, LISTENER, "10.0.0.9"), mute=MUTE_DURATIONS_MS.append)
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""
 
@@ -35,8 +32,10 @@ LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 class DispatcherHarness:
     """A dispatcher with one handler for ListGroups and one for ApiVersions."""
 
-    def __init__(self) -> None:
+    def __init__(self, **route_options: Any) -> None:
         self.stats = BrokerStats()
+        self.context = RequestContext(3, LISTENER, "10.0.0.9")
+        self.mutes: list[int] = []  # throttle times passed to the connection
         self.contexts: list[RequestContext] = []
         self.requests: list[Any] = []
         self.make_response: Callable[[], Any] = lambda: ListGroupsResponse(error_code=7)
@@ -44,7 +43,7 @@ class DispatcherHarness:
         ticks = count(0, 1_000_000)
         self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: next(ticks))
         routes = {
-            ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, self._handle),
+            ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, self._handle, **route_options),
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self._handle),
             ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, reject_below_version=3),
             ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, is_quota_exempt=True),
@@ -58,13 +57,21 @@ class DispatcherHarness:
             await self.gate
         return self.make_response()
 
-    def run(self, frame: bytes) -> tuple[bool, Any]:
-        return self.dispatcher.execute(memoryview(bytearray(frame)), CONNECTION)
+    def run(self, frame: bytes) -> Any:
+        try:
+            return self.dispatcher.execute(memoryview(bytearray(frame)), self.context)
+        finally:
+            if self.context.throttle_ms:
+                self.mutes.append(self.context.throttle_ms)
 
     def get_response(self, frame: bytes) -> bytes:
-        done, buffers = self.run(frame)
-        assert done
-        return b"".join(buffers)
+        return b"".join(self.run(frame))
+
+    def run_delayed(self, frame: bytes) -> tuple[DelayedOperation, Any]:
+        """Run a request whose handler returns a delayed operation."""
+        operation = DelayedOperation(Purgatory(asyncio.get_running_loop()))
+        self.make_response = lambda: operation
+        return operation, self.run(frame)
 
 
 @pytest.fixture
@@ -102,18 +109,19 @@ def test_pre_encoded_response_gets_header_and_size_prefix(harness: DispatcherHar
 
 def test_none_result_sends_no_response(harness: DispatcherHarness) -> None:
     harness.make_response = lambda: None
-    assert harness.run(LIST_GROUPS_V0) == (True, [])
+    assert harness.run(LIST_GROUPS_V0) == []
 
 
 async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHarness) -> None:
     harness.gate = asyncio.get_running_loop().create_future()
-    done, coro = harness.run(LIST_GROUPS_V0)
-    assert not done
-    task = asyncio.ensure_future(coro)
+    pending = harness.run(LIST_GROUPS_V0)
+    assert isinstance(pending, PendingRequest)
+    task = asyncio.ensure_future(pending.handler)
     await asyncio.sleep(0)
     assert not task.done()
     harness.gate.set_result(None)
-    assert b"".join(await task)[4:8] == bytes.fromhex("0000002a")
+    await task
+    assert b"".join(pending.outcome)[4:8] == bytes.fromhex("0000002a")
 
 
 @pytest.mark.parametrize(
@@ -174,14 +182,14 @@ def test_handler_or_encoding_failure_closes_connection(
 
 def test_should_close_flag_closes_connection(harness: DispatcherHarness) -> None:
     def fail() -> None:
-        CONNECTION.context.should_close = True
+        harness.context.should_close = True
 
     harness.make_response = fail
     with pytest.raises(CloseConnection):
         harness.run(LIST_GROUPS_V0)
     assert harness.stats.for_api("list_groups").failed_count == 1
     harness.make_response = lambda: None
-    assert harness.run(LIST_GROUPS_V0) == (True, []), "the flag is reset for the next request"
+    assert harness.run(LIST_GROUPS_V0) == [], "the flag is reset for the next request"
 
 
 def test_requests_are_counted_by_api(harness: DispatcherHarness) -> None:
@@ -203,9 +211,9 @@ def test_error_codes_are_counted_by_api(harness: DispatcherHarness) -> None:
 
 async def test_processing_and_wait_time_are_recorded_separately(harness: DispatcherHarness) -> None:
     harness.gate = asyncio.get_running_loop().create_future()
-    _, coro = harness.run(LIST_GROUPS_V0)
+    pending = harness.run(LIST_GROUPS_V0)
     harness.gate.set_result(None)
-    await coro
+    await pending.handler
     stats = harness.stats.for_api("list_groups")
     assert stats.delayed is not None
     assert (stats.delayed.local_time.total, stats.delayed.wait_time.total) == (
@@ -220,7 +228,7 @@ def test_records_are_views_into_the_frame(harness: DispatcherHarness) -> None:
     body = bytes.fromhex("ffff ffff 00000064 00000001 0001 74 00000001 00000000 00000003 616263")
     frame = bytearray(bytes.fromhex("0000 0003 0000002a ffff") + body)
     harness.make_response = lambda: None
-    harness.dispatcher.execute(memoryview(frame), CONNECTION)
+    harness.dispatcher.execute(memoryview(frame), harness.context)
     records = harness.requests[0].topic_data[0].partition_data[0].records
     frame[-3:] = b"xyz"
     assert bytes(records) == b"xyz"
@@ -231,9 +239,8 @@ DEFAULT_CLIENT = (("client-id", None),)
 
 
 @pytest.fixture
-def mutes() -> list[int]:
-    MUTE_DURATIONS_MS.clear()
-    return MUTE_DURATIONS_MS
+def mutes(harness: DispatcherHarness) -> list[int]:
+    return harness.mutes
 
 
 def test_quota_violation_sets_throttle_time_and_mutes_connection(harness: DispatcherHarness, mutes: list[int]) -> None:
@@ -276,23 +283,24 @@ def test_a_client_without_a_quota_is_not_metered(harness: DispatcherHarness, mut
     assert harness.get_response(LIST_GROUPS_V1) and not mutes
     harness.quotas.update_quotas({(("client-id", "app"),): {"request_percentage": 0.001}})
     assert harness.get_response(LIST_GROUPS_V1) and mutes
-    assert CONNECTION.context.request_quotas is None, "the request_quotas is cleared after the response"
+    assert harness.context.request_quotas is None, "the request_quotas is cleared after the response"
 
 
-async def test_suspended_request_is_throttled_for_processing_time(harness: DispatcherHarness, mutes: list[int]) -> None:
+async def test_suspended_request_is_throttled_for_processing_time(harness: DispatcherHarness) -> None:
     harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 0.001}})
     harness.gate = asyncio.get_running_loop().create_future()
-    _, coro = harness.run(LIST_GROUPS_V1)
+    pending = harness.run(LIST_GROUPS_V1)
     harness.gate.set_result(None)
-    response = decode(ListGroupsResponse, 1, b"".join(await coro)[8:])
-    assert response.throttle_time_ms == 1_000 and mutes == [1_000]
+    await pending.handler
+    response = decode(ListGroupsResponse, 1, b"".join(pending.outcome)[8:])
+    assert response.throttle_time_ms == pending.context.throttle_ms == 1_000
 
 
 def test_closing_request_does_not_mute_connection(harness: DispatcherHarness, mutes: list[int]) -> None:
     harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 0.001}})
 
     def fail() -> None:
-        CONNECTION.context.should_close = True
+        harness.context.should_close = True
 
     harness.make_response = fail
     with pytest.raises(CloseConnection):
@@ -300,75 +308,56 @@ def test_closing_request_does_not_mute_connection(harness: DispatcherHarness, mu
     assert not mutes
 
 
-# --- fast path ---
-
-
-class FakeDelayedOperation(DelayedOperation):
-    """A delayed fast path request that the test completes."""
-
-    def __init__(self) -> None:
-        """Skip the purgatory, which these tests do not need."""
-
-    def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
-        self.on_response, self.on_error = on_response, on_error
-
-
-def install_fast_path(harness: DispatcherHarness, outcome: Any) -> None:
-    """Serve ListGroups on a fast path that returns `outcome`."""
-    fast_path = FastPath(lambda frame: (0, 42, "app"), lambda request, context: outcome)
-    routes = {
-        ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, harness._handle, fast_path),
-        ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, harness._handle),
-    }
-    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, count(0, 1_000_000).__next__)
-
-
-def test_fast_path_buffers_are_sent_unchanged(harness: DispatcherHarness) -> None:
-    install_fast_path(harness, [b"pieces", b" and regions"])
-    assert harness.get_response(LIST_GROUPS_V0) == b"pieces and regions"
-    assert not harness.requests
-    assert sum(harness.stats.for_api("list_groups").latency.counts) == 1
-
-
-@pytest.mark.pure  # compiled classes cannot be subclassed
-def test_delayed_request_is_counted_on_completion_or_failure(harness: DispatcherHarness) -> None:
-    delayed = FakeDelayedOperation()
-    install_fast_path(harness, delayed)
-    reported: list[Any] = []
-    connection: Any = SimpleNamespace(
-        context=RequestContext(3, LISTENER, "10.0.0.9"),
-        complete_delayed_request=reported.append,
-        fail_delayed_request=reported.append,
+def test_route_codec_replaces_declared_codec() -> None:
+    codec = RouteCodec(
+        lambda frame, position, version: (bytes(frame[position:]), version),
+        lambda response, version, correlation_id: [b"response ", b"%d" % correlation_id],
+        lambda response, codes: codes.append(3),
     )
+    harness = DispatcherHarness(codec=codec)
+    assert harness.run(LIST_GROUPS_V1 + b"body") == [b"response ", b"42"]
+    assert harness.requests == [(b"body", 1)]
     stats = harness.stats.for_api("list_groups")
-    for completed_count in (1, 2):
-        assert harness.dispatcher.execute(memoryview(LIST_GROUPS_V0), connection) == (False, delayed)
-        assert sum(stats.latency.counts) == completed_count - 1
-        if completed_count == 1:
-            delayed.on_response([b"later"])
-        else:
-            delayed.on_error(ValueError("broken"))
-        assert sum(stats.latency.counts) == completed_count
-    assert reported[0] == [b"later"] and isinstance(reported[1], CloseConnection)
-    assert (stats.failed_count, stats.received_bytes) == (1, 2 * len(LIST_GROUPS_V0))
-    assert stats.delayed is not None and stats.delayed.wait_time.count == 2
+    assert (sum(stats.latency.counts), stats.errors) == (1, {3: 1})
 
 
-@pytest.mark.pure
-def test_delayed_response_object_is_encoded_and_errors_counted(harness: DispatcherHarness) -> None:
-    delayed = FakeDelayedOperation()
-    install_fast_path(harness, delayed)
-    reported: list[Any] = []
-    connection: Any = SimpleNamespace(
-        context=RequestContext(3, LISTENER, "10.0.0.9"),
-        complete_delayed_request=reported.append,
-        fail_delayed_request=reported.append,
-    )
-    harness.dispatcher.execute(memoryview(LIST_GROUPS_V0), connection)
-    delayed.on_response(ListGroupsResponse(error_code=7))
-    assert b"".join(reported.pop())[4:8] == bytes.fromhex("0000002a")
-    assert harness.stats.for_api("list_groups").errors == {7: 1}
-    harness.dispatcher.execute(memoryview(LIST_GROUPS_V0), connection)
-    delayed.on_response(ListGroupsResponse(error_code=1 << 20))
-    assert isinstance(reported.pop(), CloseConnection), "an encoding error fails the request"
-    assert harness.stats.for_api("list_groups").failed_count == 1
+async def test_delayed_response_is_encoded_and_counted_on_completion(harness: DispatcherHarness) -> None:
+    operation, pending = harness.run_delayed(LIST_GROUPS_V0)
+    stats = harness.stats.for_api("list_groups")
+    assert (pending.outcome, pending.handler, sum(stats.latency.counts)) == (None, None, 0)
+    operation.complete(ListGroupsResponse(error_code=7))
+    assert b"".join(pending.outcome)[4:8] == bytes.fromhex("0000002a")
+    assert (stats.errors, stats.failed_count, stats.received_bytes) == ({7: 1}, 0, len(LIST_GROUPS_V0))
+    assert sum(stats.latency.counts) == stats.delayed.wait_time.count == 1
+
+
+@pytest.mark.parametrize("is_encoding_error", [False, True])
+async def test_delayed_failure_closes_connection(harness: DispatcherHarness, is_encoding_error: bool) -> None:
+    operation, pending = harness.run_delayed(LIST_GROUPS_V0)
+    if is_encoding_error:
+        operation.complete(ListGroupsResponse(error_code=1 << 20))
+    else:
+        operation.fail(ValueError("broken"))
+    assert isinstance(pending.outcome, CloseConnection)
+    stats = harness.stats.for_api("list_groups")
+    assert stats.failed_count == sum(stats.latency.counts) == stats.delayed.wait_time.count == 1
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+async def test_request_is_pipelined_only_after_its_handler_returns(is_pipelined: bool) -> None:
+    harness = DispatcherHarness(is_pipelined=is_pipelined)
+    harness.gate = asyncio.get_running_loop().create_future()
+    _, pending = harness.run_delayed(LIST_GROUPS_V0)
+    assert not pending.is_pipelined
+    harness.gate.set_result(None)
+    await pending.handler
+    assert (pending.is_pipelined, pending.outcome) == (is_pipelined, None)
+
+
+async def test_delay_does_not_count_towards_request_quota(harness: DispatcherHarness) -> None:
+    harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 1}})
+    operation, pending = harness.run_delayed(LIST_GROUPS_V1)
+    for _ in range(5_000):
+        harness.dispatcher.monotonic_ns()  # advances the clock by 1 ms
+    operation.complete(ListGroupsResponse())
+    assert pending.outcome and not pending.context.throttle_ms

@@ -197,7 +197,7 @@ async def test_topic_deletion_during_write_fails_waiters_and_keeps_directory_onl
 async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=LogConfig(segment_bytes=1 << 20))
     assert await gated.send("t") == [(0, 0)]
-    assert partition.can_append_inline
+    assert not partition.durability.appends_may_await_disk
     gated.host.configure("t", DIRECT)
     blocked = gated.send("t")
     await run_event_loop()
@@ -205,11 +205,11 @@ async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness)
     gated.host.configure("t", LogConfig(segment_bytes=1 << 20))
     subsequent = gated.send("t")
     await run_event_loop()
-    assert (subsequent.done(), partition.can_append_inline) == (False, False)
+    assert (subsequent.done(), partition.durability.appends_may_await_disk) == (False, True)
     gated.executors.open()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     await run_event_loop()
-    assert partition.can_append_inline
+    assert not partition.durability.appends_may_await_disk
     assert await gated.send("t") == [(0, 3)]
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3]
 

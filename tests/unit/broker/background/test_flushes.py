@@ -223,7 +223,7 @@ async def test_config_change_applies_to_next_append(gated: GatedProduceHarness) 
     gated.executors.release()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     assert await gated.send("t") == [(0, 3)]
-    assert partition.can_append_inline
+    assert not partition.durability.appends_may_await_disk
 
 
 async def test_flush_ms_batches_appends_without_blocking_producers(gated: GatedProduceHarness) -> None:

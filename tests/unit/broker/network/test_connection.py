@@ -15,18 +15,19 @@ from typing import Any
 import pytest
 
 from odradek.broker.network.connection import (
-    INITIAL_LARGE_FRAME_BUFFER_BYTES,
     LARGE_FRAME_THRESHOLD_BYTES,
-    MAX_REQUESTS_PER_ITERATION,
+    POOLED_BUFFER_BYTES,
     CloseConnection,
     Connection,
     ConnectionResources,
+    PendingRequest,
 )
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
-MAX_FRAME_BYTES = 3 * 1024 * 1024
+MAX_FRAME_BYTES = POOLED_BUFFER_BYTES + 1024
 
 
 def frame(payload: bytes) -> bytes:
@@ -55,15 +56,25 @@ class EchoDispatcher:
     def monotonic_ns(self) -> int:
         return self.now_ns
 
-    def execute(self, data: memoryview, connection: Connection) -> tuple[bool, Any]:
-        connection.context.continues_after_disconnect = bytes(data).startswith(b"write")
+    def execute(self, data: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
+        context.continues_after_disconnect = bytes(data).startswith(b"write")
+        request = PendingRequest(context)
         if bytes(data).startswith(b"poll"):
             self.seen.append(bytes(data))
             self.delayed.append(FakeDelayedRequest())
-            return False, self.delayed[-1]
-        return start_inline(self._handle(bytes(data), connection))
+            request.delay(self.delayed[-1], False)
+            return request
+        is_done, result = start_inline(self._handle(bytes(data), context))
+        if is_done:
+            return result
 
-    async def _handle(self, data: bytes, connection: Connection) -> list[Any]:
+        async def finish() -> None:
+            request.finish(await result)
+
+        request.handler = finish()
+        return request
+
+    async def _handle(self, data: bytes, context: RequestContext) -> list[Any]:
         self.seen.append(data)
         self.now_ns += self.request_ns
         if len(self.seen) == 1:
@@ -72,7 +83,7 @@ class EchoDispatcher:
             gate = self.gates[data] = asyncio.get_running_loop().create_future()
             await gate
         if data.endswith(b"mute"):
-            connection.mute(self.throttle_ms)
+            context.throttle_ms = self.throttle_ms
         if data.startswith(b"close"):
             raise CloseConnection("close requested by the test")
         if data.startswith(b"silent"):
@@ -186,12 +197,15 @@ async def test_a_frame_split_at_every_byte_is_one_request(peer: Peer) -> None:
 
 
 async def test_pipelined_requests_get_responses_in_order(peer: Peer) -> None:
-    names = [b"n%05d" % i for i in range(3 * MAX_REQUESTS_PER_ITERATION + 7)]
+    peer.echo.request_ns = TIME_SLICE_NS // 100
+    names = [b"n%05d" % i for i in range(307)]
     await peer.send(b"".join(map(frame, names)))
     assert await peer.receive(10 * len(names)) == b"".join(map(frame, names))
 
 
-@pytest.mark.parametrize(("request_ns", "in_first_iteration"), [(1_000, 200), (3_000_000, 16)])
+@pytest.mark.parametrize(
+    ("request_ns", "in_first_iteration"), [(0, 200), (TIME_SLICE_NS // 10, 10), (5 * TIME_SLICE_NS, 1)]
+)
 async def test_slow_pipelined_requests_yield_to_event_loop(
     peer: Peer, request_ns: int, in_first_iteration: int
 ) -> None:
@@ -217,7 +231,7 @@ async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
     await peer.send(frame(b"poll") + frame(b"next"))
     await peer.wait_until(lambda: bool(peer.echo.delayed))
     assert peer.echo.seen == [b"poll"] and peer.connection.is_busy()
-    peer.connection.complete_delayed_request([frame(b"poll")])
+    peer.connection.pending[0].finish([frame(b"poll")])
     assert await peer.receive(16) == frame(b"poll") + frame(b"next")
     assert not peer.connection.is_busy()
 
@@ -225,7 +239,7 @@ async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
 async def test_delayed_request_ends_on_failure_or_disconnect(peer: Peer) -> None:
     await peer.send(frame(b"poll"))
     await peer.wait_until(lambda: bool(peer.echo.delayed))
-    peer.connection.fail_delayed_request(CloseConnection("delayed request failed"))
+    peer.connection.pending[0].finish(CloseConnection("delayed request failed"))
     assert peer.closed == [peer.connection]
     other = Peer()
     await other.send(frame(b"poll"))
@@ -244,7 +258,8 @@ async def test_disconnect_cancels_pending_request(peer: Peer) -> None:
 
 
 async def test_requests_received_before_eof_are_processed(peer: Peer) -> None:
-    names = [b"silent%05d" % i for i in range(3 * MAX_REQUESTS_PER_ITERATION + 7)]
+    peer.echo.request_ns = TIME_SLICE_NS // 100
+    names = [b"silent%05d" % i for i in range(307)]
     await peer.send(b"".join(map(frame, names)) + frame(b"silent torn")[:-1])
     peer.client_socket.close()
     await peer.wait_until(lambda: peer.connection.closed)
@@ -261,7 +276,7 @@ async def test_state_changing_request_survives_disconnect(peer: Peer) -> None:
     await peer.wait_until(lambda: b"write more" in peer.echo.gates)
     peer.connection.close()
     peer.echo.gates[b"write more"].set_result(None)
-    await peer.wait_until(lambda: not peer.connection.is_busy())
+    await peer.wait_until(lambda: not peer.tasks)
     assert peer.echo.seen == [b"write", b"silent", b"write more"]
     assert not peer.echo.gates[b"write more"].cancelled()
 
@@ -335,7 +350,7 @@ async def test_unread_responses_pause_processing(peer: Peer) -> None:
 async def test_truncated_file_closes_connection(peer: Peer) -> None:
     region = Region(1000, missing=10)
 
-    async def handle(data: bytes, connection: Connection) -> list[Any]:
+    async def handle(data: bytes, context: RequestContext) -> list[Any]:
         return [struct.pack(">i", 1000), region]
 
     peer.echo._handle = handle  # type: ignore[method-assign]
@@ -384,8 +399,8 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
         LARGE_FRAME_THRESHOLD_BYTES + 1,
         900_000,
         200_000,
-        1 << 20,
-        (1 << 20) + 1,
+        POOLED_BUFFER_BYTES,
+        POOLED_BUFFER_BYTES + 1,
         LARGE_FRAME_THRESHOLD_BYTES + 1,
         900_001,
     ]
@@ -394,7 +409,7 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
         sending = asyncio.ensure_future(peer.send(sent + frame(b"next")))
         assert await peer.receive(len(sent) + 8) == sent + frame(b"next")
         await sending
-    assert [len(spare) for spare in peer.shared.buffer_pool] == [INITIAL_LARGE_FRAME_BUFFER_BYTES]
+    assert [len(spare) for spare in peer.shared.buffer_pool] == [POOLED_BUFFER_BYTES]
 
 
 @pytest.mark.parametrize("size", range(LARGE_FRAME_THRESHOLD_BYTES - 6, LARGE_FRAME_THRESHOLD_BYTES + 2))
@@ -479,7 +494,7 @@ async def test_stopping_connection_is_not_muted(peer: Peer) -> None:
     assert await peer.is_at_eof()
 
 
-async def test_single_frame_response_survives_partial_send(peer: Peer) -> None:
+async def test_response_survives_partial_send(peer: Peer) -> None:
     peer.connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     large = frame(bytes(100_000))
     await peer.send(large)
@@ -489,7 +504,7 @@ async def test_single_frame_response_survives_partial_send(peer: Peer) -> None:
     assert await peer.receive(len(large) + 8) == large + frame(b"next")
 
 
-async def test_single_frame_path_enforces_max_frame_size() -> None:
+async def test_max_frame_size_applies_to_small_frames() -> None:
     peer = Peer(max_frame_bytes=100)
     await peer.send(frame(bytes(100)))
     assert await peer.receive(104) == frame(bytes(100))
@@ -499,7 +514,7 @@ async def test_single_frame_path_enforces_max_frame_size() -> None:
     peer.client_socket.close()
 
 
-async def test_single_frame_path_handles_no_response_and_suspension(peer: Peer) -> None:
+async def test_requests_sent_one_at_a_time_may_be_silent_suspend_or_close(peer: Peer) -> None:
     for name in (b"silent", b"wait", b"plain"):
         await peer.send(frame(name))
         await peer.wait_until(lambda name=name: name in peer.echo.seen)  # type: ignore[misc]

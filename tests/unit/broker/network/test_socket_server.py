@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.network.connection import Connection
+from odradek.broker.network.connection import PendingRequest
+from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.tasks import start_inline
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
 
 
@@ -36,14 +36,20 @@ class EchoDispatcher:
         self.gate: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.listener_names: list[str] = []
 
-    def execute(self, data: memoryview, connection: Connection) -> tuple[bool, Any]:
-        self.listener_names.append(connection.listener.name)
-        return start_inline(self._handle(bytes(data)))
+    def monotonic_ns(self) -> int:
+        return 0
 
-    async def _handle(self, data: bytes) -> list[Any]:
-        if data == b"wait":
-            await self.gate
-        return [frame(data)]
+    def execute(self, data: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
+        self.listener_names.append(context.listener.name)
+        if data != b"wait":
+            return [frame(bytes(data))]
+        request = PendingRequest(context)
+        request.handler = self._wait(request)
+        return request
+
+    async def _wait(self, request: PendingRequest) -> None:
+        await self.gate
+        request.finish([frame(b"wait")])
 
 
 class UnusedPageLoader:

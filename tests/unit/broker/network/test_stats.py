@@ -20,9 +20,7 @@ def connection(**values: Any) -> Any:
         "large_frame": None,
         "large_frame_received_bytes": 0,
         "send_queue": SimpleNamespace(size_bytes=0),
-        "pending": None,
-        "muted": False,
-        "context": SimpleNamespace(api_key=1),
+        "pending": [],
         "listener": SimpleNamespace(name="PLAINTEXT"),
     }
     return SimpleNamespace(**{**defaults, **values})
@@ -38,14 +36,17 @@ def test_buffer_usage_is_summed() -> None:
     )
 
 
-def test_pending_requests_are_counted_by_api_excluding_muted() -> None:
+def test_pending_requests_are_counted_by_api_excluding_finished_ones() -> None:
+    def request(api_key: int, outcome: list[bytes] | None = None) -> Any:
+        return SimpleNamespace(context=SimpleNamespace(api_key=api_key), outcome=outcome)
+
     connections = [
-        connection(pending=object()),
-        connection(pending=object(), context=SimpleNamespace(api_key=11)),
-        connection(pending=object(), muted=True),
+        connection(pending=[request(1)]),
+        connection(pending=[request(11)]),
+        connection(pending=[request(0), request(0, [b"response"]), request(0, []), request(0)]),
         connection(),
     ]
-    assert list(count_pending_requests(connections))[-1] == {1: 1, 11: 1}
+    assert list(count_pending_requests(connections))[-1] == {0: 2, 1: 1, 11: 1}
 
 
 def test_connections_are_counted_by_listener() -> None:

@@ -138,7 +138,7 @@ async def test_backpressure_and_log_replacement_pause_appends_independently(host
     await asyncio.sleep(0)
     partition.durability.resume_appends()
     await asyncio.sleep(0)
-    assert partition.durability.is_replacing_log and not waiting.done() and not partition.can_append_inline
+    assert partition.durability.is_replacing_log and not waiting.done() and not partition.durability.has_append_capacity
     partition.durability.pause_appends()
     partition.durability.end_log_replacement()
     await asyncio.sleep(0)
@@ -146,7 +146,7 @@ async def test_backpressure_and_log_replacement_pause_appends_independently(host
     partition.durability.resume_appends()
     await waiting
     await asyncio.sleep(0)
-    assert partition.durability.has_append_capacity and partition.can_append_inline
+    assert partition.durability.has_append_capacity
 
 
 async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost) -> None:

@@ -1,4 +1,4 @@
-"""Tests for the Produce general path against real logs."""
+"""Tests for the Produce handler against real logs."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from odradek.protocol.messages.produce import (
 )
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import iter_records
+from tests.support.handlers import call_handler
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
 from tests.support.transaction_verifier import ScriptedVerifier
 
@@ -47,6 +48,7 @@ class Producer:
             self.executors,
             self.verifier,
             frozenset({"__consumer_offsets"}),
+            hosted.clock,
         )
         self.context: RequestContext
 
@@ -70,7 +72,7 @@ class Producer:
         ]
         request = ProduceRequest(acks=acks, timeout_ms=100, transactional_id=transactional_id, topic_data=topics)
         self.context = request_context(ApiKey.PRODUCE, version, client_id=client_id)
-        return await self.api.produce(request, self.context)
+        return await call_handler(self.api, request, self.context)
 
     async def send_all(self, *batches: tuple[str, int, bytes | None], **options: Any) -> list[PartitionProduceResponse]:
         response = await self.produce(*batches, **options)
@@ -251,23 +253,13 @@ async def test_batches_survive_buffer_reuse_during_executor_validation(
         return await run_in_executor(*arguments)
 
     monkeypatch.setattr(loop, "run_in_executor", suspend_then_run)
-    compressed = producer.hosted.create("compressed")
+    compressed = producer.hosted.create("compressed", config=LogConfig(compression_type="zstd"))
     plain = producer.hosted.create("plain")
     noise = bytes(range(256)) * 40
     first = batch(*(noise[n:] + bytes([n]) for n in range(50)), codec=GZIP)
-    buffer = bytearray(first + batch(b"precious"))
-    view = memoryview(buffer)
-    topics = [
-        TopicProduceData(name=name, partition_data=[PartitionProduceData(index=0, records=view[start:end])])
-        for name, start, end in (("compressed", 0, len(first)), ("plain", len(first), len(buffer)))
-    ]
-    request = ProduceRequest(acks=-1, topic_data=topics)
-    produce_task = asyncio.ensure_future(
-        producer.api.produce(request, request_context(ApiKey.PRODUCE, TOPIC_NAME_VERSION))
-    )
+    produce_task = asyncio.ensure_future(producer.produce(("compressed", 0, first), ("plain", 0, batch(b"precious"))))
     await asyncio.sleep(0)
-    assert not produce_task.done(), "a compressed batch of this size is validated in an executor"
-    buffer[:] = bytes(len(buffer))
+    assert not produce_task.done(), "a batch of this size is recompressed in an executor"
     response = await asyncio.wait_for(produce_task, 10)
     assert response is not None
     assert [topic.partition_responses[0].error_code for topic in response.responses] == [0, 0]

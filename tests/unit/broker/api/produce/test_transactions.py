@@ -10,7 +10,7 @@ import pytest
 
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
-from odradek.broker.api.produce.validation import get_transaction_supported_operation
+from odradek.broker.api.produce.transactions import get_transaction_supported_operation
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionSupportedOperation
 from odradek.broker.runtime.executors import Executors
@@ -25,6 +25,7 @@ from odradek.protocol.messages.produce import (
 )
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.types import TopicPartition
+from tests.support.handlers import call_handler
 from tests.support.partition_host import NOW_MS, PartitionHost, request_context, topic_id_for
 from tests.support.transaction_verifier import ScriptedVerifier
 
@@ -43,7 +44,13 @@ class Producer:
         self.verifier = ScriptedVerifier(hosted.manager)
         self.coordinator = self.verifier.coordinator
         self.api = ProduceApi(
-            hosted.manager, hosted.image, LeaderHints(hosted.image), self.executors, self.verifier, frozenset()
+            hosted.manager,
+            hosted.image,
+            LeaderHints(hosted.image),
+            self.executors,
+            self.verifier,
+            frozenset(),
+            hosted.clock,
         )
         self.hosted.create("t", partitions=3)
 
@@ -54,7 +61,7 @@ class Producer:
         topics = [TopicProduceData(name=topic, topic_id=topic_id_for(topic), partition_data=data)]
         request = ProduceRequest(acks=acks, timeout_ms=100, transactional_id="id", topic_data=topics)
         self.context = request_context(ApiKey.PRODUCE, version)
-        response = await self.api.produce(request, self.context)
+        response = await call_handler(self.api, request, self.context)
         return [] if response is None else response.responses[0].partition_responses
 
     async def send(
@@ -177,11 +184,9 @@ async def test_abort_during_verification_rejects_batch(producer: Producer) -> No
 
 async def test_batch_survives_buffer_reuse_during_verification(producer: Producer) -> None:
     producer.coordinator.stall = asyncio.Event()
-    frame = batch()
-    sending = asyncio.create_task(producer.send_all((0, frame)))
+    sending = asyncio.create_task(producer.send_all((0, batch())))
     await asyncio.sleep(0)
     assert producer.context.continues_after_disconnect
-    frame[:] = bytes(len(frame))
     producer.coordinator.stall.set()
     (result,) = await sending
     assert result.error_code == 0

@@ -88,11 +88,7 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
     order = []
 
     def on_assign() -> None:
-        assert (
-            not partition.durability.has_append_capacity
-            and not partition.can_append_inline
-            and partition.durability.is_replacing_log
-        )
+        assert not partition.durability.has_append_capacity and partition.durability.is_replacing_log
         order.append("swap")
 
     harness.before_assigned = on_assign

@@ -1,13 +1,11 @@
-"""Tests that the Produce fast path either matches the general path or falls back to it."""
+"""Tests for encoded Produce requests that the dispatcher completes without suspending."""
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import AsyncIterator
 from itertools import groupby
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +14,7 @@ from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.network.connection import CloseConnection
-from odradek.broker.network.route import FALLBACK, FastPath, RequestContext, Route
+from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.executors import Executors
@@ -52,31 +50,17 @@ class FakeConnection:
         self.pools = Executors()
         verifier = ScriptedVerifier(hosted.manager)
         leaders, internal = LeaderHints(hosted.image), frozenset({"__internal"})
-        self.api = ProduceApi(hosted.manager, hosted.image, leaders, self.pools, verifier, internal)
-        self.use_fast_path = True
-        self.fast_path_count = 0
+        self.api = ProduceApi(hosted.manager, hosted.image, leaders, self.pools, verifier, internal, hosted.clock)
         (route,) = self.api.routes()
-        assert route.fast_path is not None
-        self.fast_path = route.fast_path
-        fast_path = FastPath(self.read, self.serve)
         routes = {
-            ApiKey.PRODUCE: replace(route, fast_path=fast_path),
+            ApiKey.PRODUCE: route,
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce),
         }
         self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: 0)
-        self.context = RequestContext(1, LISTENER, "127.0.0.1")
+        self.context = RequestContext(1, LISTENER, "127.0.0.1", time_slice_end_ns=hosted.clock.monotonic_ns() + 1)
         self.mutes: list[int] = []
-        self.connection: Any = SimpleNamespace(context=self.context, mute=self.mutes.append)
         self.throttle_ms = 0  # from the last response
         self.correlation_id = 0
-
-    def read(self, frame: memoryview) -> Any:
-        return self.fast_path.parse(frame) if self.use_fast_path else None
-
-    def serve(self, request: Any, context: RequestContext) -> Any:
-        response = self.fast_path.serve(request, context)
-        self.fast_path_count += response is not FALLBACK
-        return response
 
     def execute(self, *batches: tuple[str, int, bytes], version: int = 9, acks: int = 1) -> bytes:
         """Send batches in one request, grouped by topic, and return the response bytes."""
@@ -92,9 +76,11 @@ class FakeConnection:
         request = ProduceRequest(acks=acks, timeout_ms=100, topic_data=topics)
         header = encode_request_header(ApiKey.PRODUCE, version, self.correlation_id, CLIENT)
         frame = bytearray(header + encode_bytes(request, version))
-        done, buffers = self.dispatcher.execute(memoryview(frame), self.connection)
-        assert done
-        return b"".join(bytes(buffer) for buffer in buffers)  # type: ignore[union-attr]
+        buffers = self.dispatcher.execute(memoryview(frame), self.context)
+        assert isinstance(buffers, list), "the handler suspended"
+        if self.context.throttle_ms:
+            self.mutes.append(self.context.throttle_ms)
+        return b"".join(buffers)
 
     def send_all(
         self, *batches: tuple[str, int, bytes], version: int = 9, acks: int = 1
@@ -121,7 +107,7 @@ def single_record_batch(value: bytes = b"v", **options: Any) -> bytes:
 
 
 @pytest.fixture
-def connection(tmp_path: Path) -> Iterator[FakeConnection]:
+async def connection(tmp_path: Path) -> AsyncIterator[FakeConnection]:
     hosted = PartitionHost(tmp_path)
     hosted.create("t", 3)
     connection = FakeConnection(hosted)
@@ -140,7 +126,6 @@ def test_batches_are_appended_in_order_across_partitions(connection: FakeConnect
         )
         assert [(a.index, a.error_code, a.base_offset) for a in results] == [(index, 0, i) for index in (2, 0, 1, 0)]
         assert {(a.log_append_time_ms, a.log_start_offset) for a in results} == {(-1, 0 if version >= 5 else -1)}
-    assert connection.fast_path_count == 3
     assert connection.stats.for_api("produce").received_bytes > 0
     assert sum(connection.stats.for_api("produce").latency.counts) == 3
 
@@ -150,7 +135,6 @@ def test_two_batches_for_one_partition_get_offsets_in_their_order(connection: Fa
         ("t", 0, single_record_batch()), ("t", 1, single_record_batch()), ("t", 0, single_record_batch())
     )
     assert [result.base_offset for result in results] == [0, 0, 1]
-    assert connection.fast_path_count == 1
 
 
 @pytest.mark.parametrize("version", [3, 9, 13])
@@ -165,28 +149,24 @@ def test_rejected_batch_does_not_affect_other_batches(connection: FakeConnection
         (1, ErrorCode.CORRUPT_MESSAGE, -1),
         (2, ErrorCode.NONE, 0),
     ]
-    assert connection.fast_path_count == 1
     assert [connection.hosted.manager.get("t", index).log.log_end_offset for index in range(3)] == [1, 0, 1]
 
 
-@pytest.mark.parametrize("use_fast_path", [False, True], ids=["general path", "fast path"])
-def test_excessive_delivery_delay_fails_only_its_partition(connection: FakeConnection, use_fast_path: bool) -> None:
-    connection.use_fast_path = use_fast_path
+def test_excessive_delivery_delay_fails_only_its_partition(connection: FakeConnection) -> None:
     connection.hosted.configure("t", LogConfig(delivery_mode="scheduled", delivery_max_delay_ms=1000))
     at_limit, over_limit = (bytes(build_batch([(b"k", b"v")], timestamp=NOW_MS + ms)) for ms in (1000, 1001))
     results = connection.send_all(("t", 0, at_limit), ("t", 1, over_limit), ("t", 2, at_limit), version=9)
     assert [result.error_code for result in results] == [0, ErrorCode.INVALID_TIMESTAMP, 0]
     assert "delivery.max.delay.ms" in (results[1].error_message or "") and not results[1].record_errors
     assert [connection.hosted.manager.get("t", index).log.log_end_offset for index in range(3)] == [1, 0, 1]
-    assert (connection.fast_path_count, len(connection.hosted.delivery_scheduler)) == (int(use_fast_path), 3)
+    assert len(connection.hosted.delivery_scheduler) == 3
 
 
-def test_fallback_does_not_append_twice(connection: FakeConnection) -> None:
+def test_unknown_topic_does_not_affect_other_batches(connection: FakeConnection) -> None:
     results = connection.send_all(
         ("t", 0, single_record_batch()), ("unknown", 0, single_record_batch()), ("t", 1, single_record_batch())
     )
     assert [result.error_code for result in results] == [0, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, 0]
-    assert connection.fast_path_count == 0
     assert [connection.hosted.manager.get("t", index).log.log_end_offset for index in range(2)] == [1, 1]
 
 
@@ -197,34 +177,14 @@ def test_leader_hint_is_set_only_for_not_leader_partition(connection: FakeConnec
     )
     assert (accepted.error_code, accepted.current_leader.leader_id) == (ErrorCode.NONE, -1)
     assert (rejected.error_code, rejected.current_leader.leader_id) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, OTHER_ID)
-    assert connection.fast_path_count == 1
 
 
 def test_acks_0_has_no_response_and_closes_connection_on_error(connection: FakeConnection) -> None:
     assert connection.execute(("t", 0, single_record_batch()), ("t", 1, single_record_batch()), acks=0) == b""
-    assert connection.fast_path_count == 1
     connection.hosted.set_leader("t", leader=2, epoch=5)
     with pytest.raises(CloseConnection):
         connection.execute(("t", 0, single_record_batch()), acks=0)
-    assert connection.fast_path_count == 2
     assert connection.hosted.manager.get("t", 0).log.log_end_offset == 1
-
-
-@pytest.mark.parametrize("acks", [-2, 2])
-def test_invalid_acks_fall_back(connection: FakeConnection, acks: int) -> None:
-    assert connection.send(single_record_batch(), acks=acks).error_code == ErrorCode.INVALID_REQUIRED_ACKS
-    assert connection.fast_path_count == 0
-
-
-def test_partition_that_requires_flush_falls_back(connection: FakeConnection) -> None:
-    immediate, waiting = (
-        (12, 1, CLIENT, 1, [(topic, bytes(16), b"", [(0, memoryview(bytearray(single_record_batch())))])])
-        for topic in ("t", "u")
-    )
-    connection.hosted.create("u", config=LogConfig(flush_messages=1))
-    assert connection.serve(waiting, connection.context) is FALLBACK
-    assert connection.serve(immediate, connection.context) is not FALLBACK
-    assert connection.hosted.manager.get("u", 0).log.log_end_offset == 0
 
 
 def test_invalid_batches_are_rejected_without_appending(connection: FakeConnection) -> None:
@@ -242,36 +202,30 @@ def test_invalid_batches_are_rejected_without_appending(connection: FakeConnecti
 
 @pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
 @pytest.mark.parametrize("attributes", [0, LOG_APPEND_TIME_BIT], ids=["CreateTime batch", "LogAppendTime batch"])
-@pytest.mark.parametrize("fault", ["too large for a segment", "out of order", "old epoch", "no fault"])
-def test_both_paths_return_the_same_error(
-    connection: FakeConnection, timestamp_type: str, attributes: int, fault: str
+@pytest.mark.parametrize(
+    ("size", "epoch", "sequence", "expected"),
+    [
+        (2000, 1, 1, ErrorCode.RECORD_LIST_TOO_LARGE),
+        (1, 1, 7, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER),
+        (1, 0, 1, ErrorCode.INVALID_PRODUCER_EPOCH),
+        (1, 1, 1, ErrorCode.NONE),
+    ],
+)
+def test_validation_error_takes_precedence_over_append_error(
+    connection: FakeConnection,
+    timestamp_type: str,
+    attributes: int,
+    size: int,
+    epoch: int,
+    sequence: int,
+    expected: ErrorCode,
 ) -> None:
-    def send() -> PartitionProduceResponse:
-        size = 2000 if fault == "too large for a segment" else 1
-        batch = bytearray(
-            build_batch(
-                [(b"k", b"v" * size)],
-                timestamp=NOW_MS,
-                producer_id=5,
-                producer_epoch=0 if fault == "old epoch" else 1,
-                base_sequence=7 if fault == "out of order" else sequence,
-            )
-        )
-        patch_timestamps(batch, 0, parse_header(batch), attributes, NOW_MS)
-        return connection.send(bytes(batch))
-
     connection.hosted.configure("t", LogConfig(message_timestamp_type=timestamp_type, segment_bytes=1000))
-    results = []
-    for use_fast_path in (False, True):
-        connection.use_fast_path = use_fast_path
-        for sequence in range(2):
-            connection.send(single_record_batch(producer_id=5, producer_epoch=1, base_sequence=sequence))
-        sequence = 2
-        result = send()
-        results.append((result.error_code, result.error_message, len(result.record_errors)))
-        connection.hosted.delete("t")
-        connection.hosted.create("t", 3)
-    assert results[0] == results[1]
+    connection.send(single_record_batch(producer_id=5, producer_epoch=1, base_sequence=0))
+    batch = bytearray(single_record_batch(b"v" * size, producer_id=5, producer_epoch=epoch, base_sequence=sequence))
+    patch_timestamps(batch, 0, parse_header(batch), attributes, NOW_MS)
+    is_invalid = attributes and timestamp_type == "LogAppendTime"
+    assert connection.send(bytes(batch)).error_code == (ErrorCode.INVALID_TIMESTAMP if is_invalid else expected)
 
 
 def test_deleted_missing_and_recreated_topics_are_detected(connection: FakeConnection) -> None:
@@ -338,11 +292,10 @@ def test_duplicate_returns_original_offset(connection: FakeConnection) -> None:
     )
 
 
-def test_internal_topics_fall_back(connection: FakeConnection) -> None:
+def test_internal_topic_does_not_affect_other_batches(connection: FakeConnection) -> None:
     connection.hosted.create("__internal")
     results = connection.send_all(("t", 0, single_record_batch()), ("__internal", 0, single_record_batch()))
     assert [result.error_code for result in results] == [ErrorCode.NONE, ErrorCode.INVALID_TOPIC_EXCEPTION]
-    assert connection.fast_path_count == 0
 
 
 @pytest.mark.parametrize("version", range(3, 14))
@@ -359,7 +312,6 @@ def test_produce_quota_is_enforced(connection: FakeConnection, version: int) -> 
     connection.quotas.update_quotas({})
     connection.send(single_record_batch(), version=version)
     assert connection.throttle_ms == 0
-    assert connection.fast_path_count == 6
 
 
 @pytest.mark.parametrize(
@@ -376,7 +328,6 @@ def test_compressed_batches_are_decompressed_inline(
     assert [(a.error_code, a.base_offset, a.log_append_time_ms) for a in results] == [
         (0, 0, expected_append_time_ms)
     ] * 3
-    assert connection.fast_path_count == 1
     assert stored_codec(connection, 0) == codec
 
 
@@ -386,29 +337,3 @@ def test_invalid_compressed_batch_fails_only_its_partition(connection: FakeConne
     good, bad = connection.send_all(("t", 0, single_record_batch(codec=CompressionType.LZ4)), ("t", 1, keyless))
     assert (good.error_code, bad.error_code) == (ErrorCode.NONE, ErrorCode.INVALID_RECORD)
     assert len(bad.record_errors) == 9
-    assert connection.fast_path_count == 1
-
-
-@pytest.mark.parametrize(
-    "codec", [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
-)
-def test_decompression_bomb_falls_back_without_modifying_frame(
-    connection: FakeConnection, codec: CompressionType
-) -> None:
-    connection.hosted.configure("t", LogConfig(message_timestamp_type="LogAppendTime"))
-    bomb = bytes(build_batch([(b"k", bytes(20 << 20))], timestamp=NOW_MS, codec=codec))
-    frame = bytearray(single_record_batch(codec=codec) + bomb)
-    small = len(single_record_batch(codec=codec))
-    batches = [(0, memoryview(frame)[:small]), (1, memoryview(frame)[small:])]
-    assert connection.serve((12, 1, CLIENT, 1, [("t", bytes(16), b"", batches)]), connection.context) is FALLBACK
-    assert frame == single_record_batch(codec=codec) + bomb
-    assert [connection.hosted.manager.get("t", index).log.log_end_offset for index in range(2)] == [0, 0]
-
-
-def test_broker_side_compression_falls_back_unless_batch_is_small(connection: FakeConnection) -> None:
-    connection.hosted.configure("t", LogConfig(compression_type="gzip"))
-    assert connection.send(single_record_batch()).error_code == ErrorCode.NONE
-    assert connection.fast_path_count == 1
-    for batch in (single_record_batch(b"v" * 5000), single_record_batch(codec=CompressionType.LZ4)):
-        request = (12, 1, CLIENT, 1, [("t", bytes(16), b"", [(0, memoryview(bytearray(batch)))])])
-        assert connection.serve(request, connection.context) is FALLBACK
