@@ -461,6 +461,8 @@ class Connection:
 
     def _finish_iteration(self) -> None:
         """Flush responses, then close the connection if it is finished, or else pause or resume reading."""
+        if self._eof_received and self._is_resume_scheduled:
+            return  # a send to a closed peer fails, which would discard the requests that are still buffered
         if self.closed or not self._flush():
             return
         if self._is_stopping and not self.pending:
@@ -470,7 +472,7 @@ class Connection:
                 self._set_reading(len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
         else:
             self._set_reading(False)
-            has_requests = bool(self.recv_buffer) and (self._is_resume_scheduled or self._unmute_timer is not None)
+            has_requests = bool(self.recv_buffer) and self._unmute_timer is not None
             if not has_requests and not (self.pending and self.pending[-1].survives_disconnect):
                 # Close in the next loop iteration, so that a request's task can start first. A task that is cancelled
                 # before it starts does not run its cleanup code.
