@@ -524,3 +524,18 @@ async def test_requests_sent_one_at_a_time_may_be_silent_suspend_or_close(peer: 
     assert await peer.receive(9) == frame(b"plain")
     await peer.send(frame(b"close"))
     assert await peer.is_at_eof()
+
+
+async def test_region_that_becomes_cached_during_its_load_is_sent(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Another response must not drain the send queue while the load still refers to its first region."""
+    monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", lambda *_: bool(peer.page_loader.loaded))
+    loading = peer.page_loader.loading = peer.loop.create_future()
+    await peer.send(frame(b"file100") + frame(b"poll"))
+    await peer.wait_until(lambda: bool(peer.page_loader.loaded))
+    peer.connection.pending[0].finish([frame(b"poll")])
+    loading.set_result(None)
+    assert (await peer.receive(116))[8:] == peer.echo.regions[0].content + frame(b"poll")
+    await peer.tasks.join()
+    assert not caplog.records

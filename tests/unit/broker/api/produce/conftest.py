@@ -1,0 +1,30 @@
+"""Fixtures for tests of the Produce path from socket to log."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.gated_io import GatedExecutors
+from tests.support.partition_host import PartitionHost
+from tests.support.produce_pipeline import ProducePeer, ProduceServer
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[ProduceServer]:
+    """A server whose disk I/O is blocked until the test releases it. It has a topic "plain" that needs none."""
+    server = ProduceServer(PartitionHost(tmp_path, executors=GatedExecutors()))
+    server.host.create("plain")
+    yield server
+    await server.close()
+    server.executors.open()
+    await server.host.disk.close()
+    server.executors.close()
+    server.host.logs.close(clean=False)
+
+
+@pytest.fixture
+async def peer(server: ProduceServer) -> ProducePeer:
+    return server.connect()

@@ -1,0 +1,139 @@
+"""Tests for Produce handlers that suspend: time slices, executor calls and receive buffer ownership."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_RECOMPRESSED_BYTES
+from odradek.broker.network.connection import SHARED_BUFFER_BYTES
+from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.config.views import LogConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.compression import CompressionType
+from tests.support.produce_pipeline import produce, read_values
+
+RECOMPRESSED = LogConfig(compression_type="lz4")
+CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]
+
+
+class CpuPool:
+    """Counts executor calls, and runs them on the event loop while `gate` is set."""
+
+    def __init__(self) -> None:
+        self.call_count = 0
+        self.gate = asyncio.Event()
+        self.gate.set()
+
+    async def run(self, call):
+        self.call_count += 1
+        await asyncio.sleep(0)
+        await self.gate.wait()
+        return call()
+
+
+@pytest.fixture(autouse=True)
+def cpu(server) -> CpuPool:
+    pool = CpuPool()
+    server.executors.run_cpu = pool.run
+    return pool
+
+
+@pytest.mark.parametrize("batches_per_request", [1, 40])
+async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_per_request):
+    server.append_ns = TIME_SLICE_NS // 4
+    log = server.host.manager.get("plain", 0).log
+    peer.queue(*[produce(*["plain"] * batches_per_request)] * (40 // batches_per_request))
+    peer.write()
+    end_offsets = {0}
+    for _ in range(50):
+        await asyncio.sleep(0)
+        end_offsets.add(log.log_end_offset)
+    assert end_offsets == set(range(0, 41, 4))
+    await peer.exchange()
+    assert peer.results == [(0, offset) for offset in range(40)]
+
+
+@pytest.mark.parametrize("size", [8000, SHARED_BUFFER_BYTES], ids=["shared buffer", "pooled buffer"])
+@pytest.mark.parametrize("disconnects", [False, True])
+@pytest.mark.parametrize("reason", ["time slice", "executor", "backpressure"])
+async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disconnects, reason):
+    partition = server.host.create("t", config=RECOMPRESSED if reason == "executor" else LogConfig())
+    server.append_ns = TIME_SLICE_NS if reason == "time slice" else 0
+    cpu.gate.clear()
+    if reason == "backpressure":
+        partition.durability.pause_appends()
+    count, value = 12, b"a" * size
+    other = server.connect()
+    other.queue(produce(*["plain"] * count, value=b"b" * size))
+    peer.queue(produce(*["t"] * count, value=value))
+    while not peer.connection.pending:
+        peer.write()
+        await asyncio.sleep(0)
+    if disconnects:
+        peer.connection.close()
+    for buffer in (server.resources.shared_buffer, *server.resources.buffer_pool):
+        buffer[:] = bytes(len(buffer))
+    await other.exchange()
+    assert len(other.results) == count
+    cpu.gate.set()
+    partition.durability.resume_appends()
+    await peer.exchange()
+    assert read_values(partition.log) == [value] * count
+
+
+async def test_later_request_does_not_overtake_one_in_the_executor(server, peer, cpu):
+    partition = server.host.create("t", config=LogConfig(compression_type="lz4", flush_messages=1))
+    values = [b"first", bytes(50_000), b"last"]
+    cpu.gate.clear()
+    await peer.exchange(*(produce("t", value=value) for value in values))
+    assert partition.log.log_end_offset == 1
+    cpu.gate.set()
+    await peer.exchange()
+    assert (partition.log.log_end_offset, peer.results) == (3, [])
+    server.executors.open()
+    await peer.exchange()
+    assert read_values(partition.log) == values
+
+
+async def test_topic_recreated_during_validation_does_not_receive_the_batch(server, peer, cpu):
+    server.host.create("t", config=RECOMPRESSED)
+    cpu.gate.clear()
+    await peer.exchange(produce("t", "plain", value=bytes(50_000)))
+    server.host.delete("t")
+    recreated = server.host.create("t", incarnation=2)
+    cpu.gate.set()
+    await peer.exchange()
+    assert (peer.results, recreated.log.log_end_offset) == ([(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1), (0, 0)], 0)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize(("size", "call_count"), [(1000, 0), (4 << 20, 1)])
+async def test_decompression_needs_at_most_one_executor_call(server, peer, cpu, codec, size, call_count):
+    server.host.create("t", config=LogConfig(message_timestamp_type="LogAppendTime"))  # validation patches the batch
+    await peer.exchange(produce("t", "t", "t", value=bytes(size), codec=codec))
+    assert (peer.results, cpu.call_count) == ([(0, 0), (0, 1), (0, 2)], call_count)
+
+
+@pytest.mark.parametrize(("size", "call_count"), [(300, 0), (50_000, 1)])
+async def test_recompression_needs_at_most_one_executor_call(server, peer, cpu, size, call_count):
+    server.host.create("t", config=RECOMPRESSED)
+    server.host.create("small", config=LogConfig(max_message_bytes=200))
+    await peer.exchange(produce("plain", "t", "small", "t", "plain", value=bytes(size)))
+    assert peer.results == [(0, 0), (0, 0), (ErrorCode.MESSAGE_TOO_LARGE, -1), (0, 1), (0, 1)]
+    assert cpu.call_count == call_count
+
+
+async def test_executor_call_ends_at_its_time_limit(server, peer, cpu):
+    server.host.create("t", config=RECOMPRESSED)
+    server.tick_ns = MAX_EXECUTOR_CALL_NS // 2
+    await peer.exchange(produce(*["t"] * 6, value=bytes(50_000)))
+    assert (peer.results, cpu.call_count) == ([(0, offset) for offset in range(6)], 3)
+
+
+async def test_executor_call_ends_at_its_memory_limit(server, peer, cpu):
+    server.executors.open()
+    server.host.create("t", config=LogConfig(compression_type="uncompressed", max_message_bytes=MAX_RECOMPRESSED_BYTES))
+    await peer.exchange(produce(*["t"] * 9, value=bytes(MAX_RECOMPRESSED_BYTES // 8), codec=CompressionType.ZSTD))
+    assert (peer.results, cpu.call_count) == ([(0, offset) for offset in range(9)], 2)
