@@ -263,9 +263,12 @@ class Connection:
 
     def _mute(self, context: RequestContext) -> None:
         """Pause request processing for a response's throttle time. Responses are still sent."""
-        if self._unmute_timer is not None:
+        loop = self._resources.loop
+        delay_s = context.throttle_ms / 1000
+        if self._unmute_timer is not None:  # another pipelined request may have a longer throttle time
+            delay_s = max(delay_s, self._unmute_timer.when() - loop.time())
             self._unmute_timer.cancel()
-        self._unmute_timer = self._resources.loop.call_later(context.throttle_ms / 1000, self._unmute)
+        self._unmute_timer = loop.call_later(delay_s, self._unmute)
         context.throttle_ms = 0
 
     def _unmute(self) -> None:
@@ -473,7 +476,7 @@ class Connection:
         else:
             self._set_reading(False)
             has_requests = bool(self.recv_buffer) and self._unmute_timer is not None
-            if not has_requests and not (self.pending and self.pending[-1].survives_disconnect):
+            if not has_requests and not (self.pending and self.pending[0].context.continues_after_disconnect):
                 # Close in the next loop iteration, so that a request's task can start first. A task that is cancelled
                 # before it starts does not run its cleanup code.
                 self._resources.loop.call_soon(self.close)
@@ -484,6 +487,8 @@ class Connection:
         """Send queued data and return True if the queue is now empty. Otherwise pause reading until it is empty."""
         if not self.send_queue:
             return True
+        if self._page_load_task is not None:
+            return False  # the region must stay at the head of the queue until it is loaded
         try:
             status = self.send_queue.flush()
         except (TruncatedRegionError, OSError) as failure:
@@ -497,7 +502,7 @@ class Connection:
         self._set_reading(False)
         if status is not SendStatus.COLD:
             self._resources.loop.add_writer(self._socket, self._on_writable)
-        elif self._page_load_task is None:
+        else:
             self._page_load_task = self._resources.tasks.spawn(f"load-{self.id}", self._load_cold_region())
         return False
 

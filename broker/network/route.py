@@ -47,7 +47,8 @@ class RequestContext:
     continues_after_disconnect: bool = False
     """If True, the handler is not cancelled when the client disconnects.
 
-    A handler sets this before it awaits in the middle of a state change that must not be left half done.
+    A handler sets this before it awaits in the middle of a state change that must not be left half done. If the
+    client has only closed its sending side, the connection also waits for the delayed response.
     """
     request_quotas: RequestQuotas | None = None
     """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
@@ -99,8 +100,6 @@ class EncodedResponse(NamedTuple):
 
 
 Handler = Callable[[Any, RequestContext], Any]
-
-FALLBACK: Final = object()
 
 
 class RouteCodec:
