@@ -226,13 +226,23 @@ class PartitionDurability(Generic[P_contra]):
         if log.direct_writes.has_unwritten:
             self._schedule_direct_write(base_offset, end_offset)
         if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
-            if self._flush_barrier is None:
-                self._flush_barrier = DurabilityBarrier()
-            self._flush_barrier.hold(base_offset, end_offset)
-            self._partition.update_fast_path_flags()
-            self._background_io.request_flush(self._partition, end_offset)
+            self._require_flush(base_offset, end_offset)
         elif log.config.flush_ms < LONG_MAX:
             self._background_io.schedule_timed_flush(self._partition)
+
+    def on_duplicate(self, base_offset: int, end_offset: int) -> None:
+        """Start the flush that a retried batch still requires if the broker was killed after appending it."""
+        log = self._log
+        is_unflushed = end_offset > log.recovery_point and not self.is_awaiting_disk(end_offset)
+        if is_unflushed and log.durability.is_flush_due(log.recovery_point):
+            self._require_flush(base_offset, log.log_end_offset)
+
+    def _require_flush(self, base_offset: int, end_offset: int) -> None:
+        if self._flush_barrier is None:
+            self._flush_barrier = DurabilityBarrier()
+        self._flush_barrier.hold(base_offset, end_offset)
+        self._partition.update_fast_path_flags()
+        self._background_io.request_flush(self._partition, end_offset)
 
     def _schedule_direct_write(self, base_offset: int, end_offset: int) -> None:
         if self._write_barrier is None:

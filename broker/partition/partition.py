@@ -305,6 +305,8 @@ class Partition:
                 self._after_append(result.base_offset, end_offset)
             elif log.advance_high_watermark(end_offset) and self.waiters:
                 self.wake_waiters()
+        else:
+            self.durability.on_duplicate(result.base_offset, result.last_offset + 1)
         return result
 
     def can_acknowledge(self, end_offset: int, acks: int) -> bool:
@@ -312,10 +314,10 @@ class Partition:
 
         Args:
             end_offset: The offset after the appended batch.
-            acks: -1 waits for the high watermark. 1 waits only for a required flush or direct write.
+            acks: 1 waits for a required flush or direct write. -1 also waits for the high watermark.
         """
-        if acks == ACKS_ALL:
-            return self.log.high_watermark >= end_offset
+        if acks == ACKS_ALL and self.log.high_watermark < end_offset:
+            return False
         return not self.durability.is_awaiting_disk(end_offset)
 
     def append_marker(self, marker: TransactionMarker) -> AppendResult:
