@@ -10,6 +10,7 @@ import os
 import socket
 import struct
 import sys
+import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -72,7 +73,8 @@ class FaultyBroker(BrokerProcess):
     def read_log(self) -> tuple[tuple[int, str], ...]:
         with self.connect() as client:
             return tuple(
-                (batch.base_offset, batch.records()[0].value.decode()) for batch in batches.parse(client.fetch_all(TOPIC))
+                (batch.base_offset, batch.records()[0].value.decode())
+                for batch in batches.parse(client.fetch_all(TOPIC))
             )
 
 
@@ -94,7 +96,10 @@ class RawProducer:
 
     def _send(self, sequence: int) -> None:
         value = f"{self.name}-{sequence}".encode()
-        batch = build_batch([(None, value)], producer_id=self.producer_id, producer_epoch=0, base_sequence=sequence)
+        now_ms = int(time.time() * 1000)  # an old timestamp would expire the producer id at startup
+        batch = build_batch(
+            [(None, value)], timestamp=now_ms, producer_id=self.producer_id, producer_epoch=0, base_sequence=sequence
+        )
         self.in_flight.append((self.client.send("produce", 9, **produce_values(TOPIC, {0: bytes(batch)})), sequence))
 
     def receive(self) -> list[int]:
