@@ -8,6 +8,7 @@ RUNTIME_STAMP := $(VENV)/.runtime-installed
 PROJECT_STAMP := $(VENV)/.project-installed
 COMPILE_STAMP := $(VENV)/.compiled
 DEV_STAMP := $(VENV)/.dev-installed
+BENCH_STAMP := $(VENV)/.bench-installed
 CLASSPATH := build/jvm-classpath.txt
 JVM_CLASSES := build/jvm-classes.jsa
 
@@ -81,6 +82,10 @@ $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 
 $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
 	@$(PIP) install --quiet --no-deps -r requirements-dev.lock
+	@touch $@
+
+$(BENCH_STAMP): requirements-bench.lock | dev
+	@$(PIP) install --quiet --no-deps -r requirements-bench.lock
 	@touch $@
 
 # Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
@@ -181,7 +186,7 @@ build/bench/records.tsv: tests/bench/records.py | dev
 
 bench-tools: build/bench/loadgen build/bench/rdkafka-produce build/bench/records.tsv
 
-bench-kafka: setup dev jvm bench-tools
+bench-kafka: setup dev jvm bench-tools $(BENCH_STAMP)
 	$(BIN)/python -m tests.bench.kafka $(ARGS)
 
 # --- docs and images ------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from tests.bench import baseline
+from tests.bench import baseline, records
 from tests.bench.load import MEBIBYTE, PinnedBroker, Result, connect, send_pipelined
 from tests.support import batches
 from tests.support.batches import Record
@@ -29,7 +29,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
             results = [_measure_small_requests(client, rounds)]
             for name, count, size in (("16 x 1 KiB", 16, 1024), ("160 x 100 B", 160, 100)):
                 results += _measure_large_batches(client, directory, rounds, name, _batch_of(count, size))
-            return results
+            return results + _measure_large_batches(client, directory, rounds, "varied records", _varied_batch())
     finally:
         broker.close()
 
@@ -87,6 +87,14 @@ def _batch_of(count: int, size: int) -> bytes:
     now = int(time.time() * 1000)
     value = (LARGE_BATCH_BYTES - batches.HEADER_SIZE) // count - 9
     return batches.build([Record(os.urandom(min(size, value)), timestamp=now) for _ in range(count)])
+
+
+def _varied_batch() -> bytes:
+    """Build a batch of about 16 KiB whose keys and values together average about 100 bytes."""
+    now = int(time.time() * 1000)
+    return batches.build(
+        [Record(item.value[: len(item.value) * 9 // 20], key=item.key, timestamp=now) for item in records.generate(148)]
+    )
 
 
 def _frame(client: RawClient, topic: str, batch: bytes) -> tuple[bytes, int]:

@@ -1,8 +1,9 @@
 """Compare Odradek with Apache Kafka in alternating sessions and write a report.
 
 --only accepts workload names from --list, prefixes of them, or a section: traffic (franz-go, librdkafka and replay),
-targets (everything in the target table) or main (Java and raw clients). New results replace the same rows in
-build/bench-kafka.json. docs/reference/benchmarks.md is written once every row has been measured.
+maintenance (compaction and offset loading), targets (both of these and bare) or main (Java and raw clients).
+New results replace the same rows in build/bench-kafka.json. docs/reference/benchmarks.md is written, with its chart and
+a copy of the results, once every row has been measured.
 """
 
 import argparse
@@ -25,7 +26,7 @@ from tests.bench.kafka import results as stored
 from tests.bench.kafka.brokers import SIDES, OdradekUnderTest
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.session import Session, reconnect, session
-from tests.bench.kafka.workloads import SESSION_TYPES, SessionType, Workload
+from tests.bench.kafka.workloads import PAIRED_SESSION_TYPES, SESSION_TYPES, SessionType, Workload
 from tests.support import java
 from tests.support.broker import ROOT
 
@@ -33,6 +34,7 @@ RESULTS = ROOT / "build" / "bench-kafka.json"
 DOCUMENT = ROOT / "docs" / "reference" / "benchmarks.md"
 ROUNDS = 5
 ATTEMPTS = 2
+MAX_COLD_RUNS = 2
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -51,13 +53,14 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--document", type=Path, default=DOCUMENT, help="path of the Markdown report")
     parser.add_argument("--lock", type=Path, help="file to lock during each session on a shared machine")
     parser.add_argument("--render", action="store_true", help="only render the report from stored results")
+    parser.add_argument("--partial", action="store_true", help="write the report even if rows are missing")
     parser.add_argument("--list", action="store_true", help="list the workloads")
     options = parser.parse_args(arguments)
     if options.list:
         print("\n".join(workloads.names()))
         return 0
     if options.render:
-        return _write_document(stored.load(options.results), options.document)
+        return _write_document(stored.load(options.results), options.document, allow_missing=options.partial)
     if reason := java.unavailable_reason():
         parser.error(reason)
     selected = {name for name in workloads.names() if workloads.is_selected(name, options.only)}
@@ -75,7 +78,7 @@ def main(arguments: list[str] | None = None) -> int:
     with tempfile.TemporaryDirectory(prefix="odradek-bench-kafka-", dir=options.directory) as name:
         run_results = _measure(options, Path(name), all_results)
     print(render.table(run_results))
-    _write_document(all_results, options.document)
+    _write_document(all_results, options.document, allow_missing=options.partial)
     return int(any(measured.failures for measured in run_results.keys.values()))
 
 
@@ -114,12 +117,12 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
 
     if options.checkout:
         run_results.environment["build"] = "as built in another checkout"
-    if names := [name for name in traffic.WORKLOADS if workloads.is_selected(name, options.only)]:
+    if generators.are_built():
         run_results.environment.update(generators.versions())
-        with _locked(options.lock):
-            for results in _run_traffic(names, directory, options):
-                run_results.extend(results)
-                save_results()
+    for section in PAIRED_SESSION_TYPES:
+        for results in _run_paired_sessions(section, directory, options, start_time):
+            run_results.extend(results)
+            save_results()
     for session_type_name, session_type in SESSION_TYPES.items():
         selected = workloads.select(session_type, options.only)
         if not selected:
@@ -143,27 +146,44 @@ def _measure(options: argparse.Namespace, directory: Path, all_results: Results)
     return run_results
 
 
-def _run_traffic(names: list[str], directory: Path, options: argparse.Namespace) -> Iterator[Results]:
-    """Alternate between two long-running brokers within each workload, which keeps Kafka's JIT warm."""
-    start_time = time.monotonic()
-    with contextlib.ExitStack() as stack:
+def _run_paired_sessions(
+    section: str, directory: Path, options: argparse.Namespace, start_time: float
+) -> Iterator[Results]:
+    """Alternate between two long-running brokers within each workload. A failure is recorded and not retried."""
+    session_type = PAIRED_SESSION_TYPES[section]
+    names = [name for name in session_type.workloads if workloads.is_selected(name, options.only)]
+    if not names:
+        return
+
+    def run(active_session: Session, name: str) -> Results:
+        results = _run_workload(active_session, name, session_type.workloads[name], attempts=1)
+        active_session.wait_until_idle()
+        return results
+
+    with _locked(options.lock), contextlib.ExitStack() as stack:
         sessions = []
         for side in sorted(options.brokers):  # Kafka is first, so the replayed batches are recorded against it
-            print(f"[{time.monotonic() - start_time:6.0f} s] traffic, startup and warm-up: {side}", flush=True)
-            context = session(side, directory / side, Results(), scale=options.scale, properties=traffic.PROPERTIES)
+            print(f"[{time.monotonic() - start_time:6.0f} s] {section}, startup and warm-up: {side}", flush=True)
+            context = session(
+                side, directory / side, Results(), scale=options.scale, properties=session_type.properties
+            )
             sessions.append(stack.enter_context(context))
-            stack.callback(sessions[-1].broker.kill)  # a clean shutdown would flush thousands of partitions
             if not options.no_warm_up:
-                traffic.warm_up(sessions[-1], names)
+                session_type.warm_up(sessions[-1], names)
+            sessions[-1].wait_until_idle()
         for position, name in enumerate(names, 1):
-            print(f"[{time.monotonic() - start_time:6.0f} s] traffic, {position} of {len(names)}: {name}", flush=True)
-            for number in range(options.rounds):
+            print(f"[{time.monotonic() - start_time:6.0f} s] {section}, {position} of {len(names)}: {name}", flush=True)
+            repeats_left = min(options.rounds - 1, MAX_COLD_RUNS)
+            for _ in range(options.rounds):
                 for active_session in sessions:
-                    results = _run_workload(active_session, name, traffic.run, attempts=1)
-                    if number == 0 and not options.no_warm_up and not traffic.is_warm(results, name):
+                    results = run(active_session, name)
+                    while repeats_left and not traffic.is_warm(results, name):
+                        repeats_left -= 1
                         print("    repeating that run, because the JIT compiler was busy", flush=True)
-                        results = _run_workload(active_session, name, traffic.run, attempts=1)
+                        results = run(active_session, name)
                     yield results
+        for active_session in sessions:
+            active_session.broker.kill()  # a clean shutdown would flush thousands of partitions
 
 
 def _run_session(
@@ -240,12 +260,16 @@ def _locked(path: Path | None) -> Iterator[None]:
         os.close(file)
 
 
-def _write_document(all_results: Results, path: Path) -> int:
-    """Write the Markdown report if every row has been measured."""
+def _write_document(all_results: Results, path: Path, *, allow_missing: bool) -> int:
+    """Write the Markdown report, its chart and its raw results if every row has been measured."""
     missing = render.missing(all_results)
-    if missing:
+    if missing and not allow_missing:
         print(f"{path.name} not written; {len(missing)} rows have no results, such as {', '.join(missing[:5])}")
         return 0
+    from tests.bench.kafka import chart
+
+    chart.write(all_results, path.with_name(render.CHART_FILE))
+    stored.save(path.with_name(render.RESULTS_FILE), all_results)
     path.write_text(render.document(all_results), encoding="utf-8")
     print(f"wrote {path}")
     return 0

@@ -1,12 +1,15 @@
 """Measures compaction throughput in MB/s for a log with eight records per key."""
 
+import functools
 import os
+import random
 import time
 
 from odradek.protocol.records.builder import build_batch
 from tests.bench.kafka.session import Session
 from tests.bench.load import MEBIBYTE, connect, send_pipelined
 from tests.bench.members import frame
+from tests.bench.records import generate
 from tests.support.raw_client import RawClient, eventually, produce_values
 
 PROPERTIES = {"log.cleaner.backoff.ms": "100"}
@@ -14,6 +17,8 @@ PROPERTIES = {"log.cleaner.backoff.ms": "100"}
 LOG_BYTES = 256 * MEBIBYTE
 BATCH_RECORDS = 900
 RECORDS_PER_KEY = 8
+VARIED_KEYS = 125_000
+VARIED_BATCH_RECORDS = 200
 PRODUCE_VERSION = 9
 TIMEOUT_S = 120.0
 _TOPIC_RESOURCE = 2
@@ -21,16 +26,49 @@ _SET = 0
 
 
 def run(session: Session, name: str) -> None:
+    """Compact records of equal size, where each batch is either retained or removed as a whole."""
+    batches = []
+    for number in range(session.scaled(LOG_BYTES // (RECORDS_PER_KEY * BATCH_RECORDS * 1000))):
+        value = os.urandom(980)
+        records = [(b"key-%08d" % (number * BATCH_RECORDS + item), value) for item in range(BATCH_RECORDS)]
+        batches.append(bytes(build_batch(records, timestamp=int(time.time() * 1000))))
+    _measure(session, name, batches * RECORDS_PER_KEY, len(batches) * RECORDS_PER_KEY * BATCH_RECORDS, name)
+
+
+def run_varied(session: Session, name: str) -> None:
+    """Compact varied records whose keys are in random order, so that batches must be rewritten."""
+    keys = session.scaled(VARIED_KEYS)
+    topic = f"{name}-{time.monotonic_ns()}"  # the cleaner checkpoint may still list an earlier round's topic
+    _measure(session, name, _varied_batches(keys), keys * RECORDS_PER_KEY, topic)
+    session.delete_topic(topic)
+
+
+@functools.cache
+def _varied_batches(keys: int) -> list[bytes]:
+    records = [
+        (record.key, record.value, [(name.decode(), value) for name, value in record.headers])
+        for record in generate(keys)
+    ] * RECORDS_PER_KEY
+    random.Random(0).shuffle(records)
+    return [
+        bytes(build_batch(records[first : first + VARIED_BATCH_RECORDS], timestamp=int(time.time() * 1000)))
+        for first in range(0, len(records), VARIED_BATCH_RECORDS)
+    ]
+
+
+def _measure(session: Session, name: str, batches: list[bytes], records: int, topic: str) -> None:
     """Fill and roll a log, lower min.cleanable.dirty.ratio to trigger compaction, and time the compaction."""
     config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"}
-    session.client.create_topic(name, **config)
-    size, records = _fill(session, name)
+    session.client.create_topic(topic, **config)
+    _fill(session, topic, batches, records)
+    os.sync()
+    size = sum(map(len, batches))
     checkpoint = session.broker.data_directory / "cleaner-offset-checkpoint"
     before = session.cpu_seconds()
     started = time.perf_counter()
-    _set_topic_config(session.client, name, "min.cleanable.dirty.ratio", "0.01")
+    _set_topic_config(session.client, topic, "min.cleanable.dirty.ratio", "0.01")
     eventually(
-        lambda: f"\n{name} 0 " in checkpoint.read_text(),
+        lambda: f"\n{topic} 0 " in checkpoint.read_text(),
         timeout_s=TIMEOUT_S,
         interval_s=0.005,
         what="compaction to finish",
@@ -38,30 +76,27 @@ def run(session: Session, name: str) -> None:
     seconds = time.perf_counter() - started
     session.add_sample(name, size / 1e6 / seconds)
     session.add_cpu_sample(name, session.cpu_seconds() - before, records)
-    _check(session, name, size)
+    _check(session, topic, size)
 
 
-def _fill(session: Session, topic: str) -> tuple[int, int]:
-    """Fill and roll the log, and return the cleanable bytes and records."""
+def _fill(session: Session, topic: str, batches: list[bytes], records: int) -> None:
+    """Fill and roll the log."""
     now = int(time.time() * 1000)
-    frames = []
-    size = 0
-    for number in range(session.scaled(LOG_BYTES // (RECORDS_PER_KEY * BATCH_RECORDS * 1000))):
-        value = os.urandom(980)
-        records = [(b"key-%08d" % (number * BATCH_RECORDS + item), value) for item in range(BATCH_RECORDS)]
-        batch = bytes(build_batch(records, timestamp=now))
-        size += len(batch) * RECORDS_PER_KEY
-        frames.append(frame("produce", PRODUCE_VERSION, **produce_values(topic, {0: batch}, acks=1)))
+    frames = [frame("produce", PRODUCE_VERSION, **produce_values(topic, {0: batch}, acks=1)) for batch in batches]
     client = session.client
     client.socket.sendall(frames[0])
     response_size = len(client.receive_frame()) + 4
     with connect(client.address) as connection:
-        send_pipelined(connection, (frames * RECORDS_PER_KEY)[1:], lambda _: response_size, 4)
-    session.check_record_count(topic, 1, len(frames) * RECORDS_PER_KEY * BATCH_RECORDS)
+        send_pipelined(connection, frames[1:], lambda _: response_size, 4)
+    session.check_record_count(topic, 1, records)
     _set_topic_config(client, topic, "segment.ms", "1")
     last = bytes(build_batch([(b"last", b"")], timestamp=now + 60_000))
-    session.client.append(topic, last)
-    return size, len(frames) * RECORDS_PER_KEY * BATCH_RECORDS
+
+    def roll() -> bool:  # Kafka applies the config asynchronously
+        client.append(topic, last)
+        return len(list((session.broker.data_directory / f"{topic}-0").glob("*.log"))) > 1
+
+    eventually(roll, what="a new segment")
 
 
 def _check(session: Session, topic: str, size: int) -> None:

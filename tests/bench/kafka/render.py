@@ -4,13 +4,29 @@ import math
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.bench.kafka.brokers import ODRADEK
+from tests.bench.kafka import targets, traffic
+from tests.bench.kafka.brokers import ODRADEK, SIDES
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Measurement, Results
-from tests.bench.kafka.rows import SECTIONS, Row, Section
+from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC, TRAFFIC_METRICS, Row, Section
 
 INTRODUCTION_FILE = Path(__file__).with_name("introduction.md")
 CONCLUSION_FILE = Path(__file__).with_name("analysis.md")
+METHOD_FILE = Path(__file__).with_name("method.md")
 """Handwritten text that is included before and after the generated tables."""
+
+CHART_FILE = "benchmarks.svg"
+RESULTS_FILE = "benchmarks.json"
+
+USAGE_COLUMNS = {
+    "broker_cores": "Broker cores",
+    "broker_thread": "Busiest broker thread",
+    "client_cores": "Client cores",
+    "client_thread": "Busiest client thread",
+    "machine": "Machine",
+    "disk": "Disk",
+    "jit_cores": "JIT cores",
+    "quiet_samples": "Latency samples",
+}
 
 PARITY_TOLERANCE = 0.05
 """Without a goal, a ratio within this distance of 1 is reported as even."""
@@ -90,6 +106,73 @@ def section_lines(section: Section, results: Results) -> list[str]:
     return [f"### {section.title}", "", _line(headings), _line(rulers), *rows, ""]
 
 
+def target_verdict(outcome: targets.Outcome) -> str:
+    """Return whether a target is met. It cannot be while a workload has failed or is missing."""
+    return verdict(outcome.row, outcome.worst) if outcome.is_complete or outcome.misses else "**incomplete**"
+
+
+def _target_lines(results: Results) -> list[str]:
+    rows, misses = [], []
+    for outcome in targets.evaluate(results):
+        row, result = outcome.row, target_verdict(outcome)
+        if outcome.misses and len(outcome.ratios) > 1:
+            result += f" in {len(outcome.misses)} of {len(outcome.ratios)} rows"
+            found = ", ".join(f"`{name}` {ratio_text(value)}" for name, value in outcome.misses.items())
+            misses.append(f"- Missed {row.title.partition(',')[0]}: {found}")
+        rows.append([row.title, row.compared_with.capitalize(), ratio_text(outcome.worst), *target_cells(row), result])
+    headings = ["Measurement", "Relative to", "Ratio", "Target", "Stretch", "Result"]
+    return [*_table_lines("Targets", headings, rows), *misses, ""]
+
+
+def _traffic_lines(results: Results) -> list[str]:
+    """Write an overview of the ratios, the values of each metric, and the resource usage."""
+    metrics = (*TRAFFIC_METRICS, CPU_WITHOUT_JIT)
+    overview = [
+        [workload.title, *(_traffic_ratio(results, name, metric) for metric in metrics), _limits(results, name)]
+        for name, workload in traffic.WORKLOADS.items()
+    ]
+    for label, names in (("without", targets.REAL_CLIENTS), ("with", traffic.WORKLOADS)):
+        means = (ratio_text(targets.geometric_mean(results, names, metric.key)) for metric in metrics)
+        overview.append([f"*geometric mean of all rows, {label} replay*", *means, ""])
+    titles = [metric.title[0].upper() + metric.title[1:] for metric in metrics]
+    lines = _table_lines("Realistic traffic", ["Workload", *titles, "Saturated (Odradek / Kafka)"], overview)
+    in_flight = _medians(results, "franz-flush.in_flight")
+    lines += [f"Bold ratios miss their target. Mean requests in flight with `flush.messages=1`: {in_flight}.", ""]
+    rows = [
+        [
+            f"`{name}`",
+            side.capitalize(),
+            *(_with_spread(results.keys.get(name + metric.key, Measurement()), side) for metric in TRAFFIC_METRICS),
+        ]
+        for name in traffic.WORKLOADS
+        for side in SIDES
+    ]
+    headings = [f"{title} ({metric.unit})" for title, metric in zip(titles, TRAFFIC_METRICS, strict=False)]
+    lines += _table_lines("Realistic traffic: medians and ranges", ["Workload", "Broker", *headings], rows)
+    rows = [[f"`{name}`", *(_medians(results, f"{name}.{key}") for key in USAGE_COLUMNS)] for name in traffic.WORKLOADS]
+    title = "Realistic traffic: resource usage (Odradek / Kafka)"
+    return lines + _table_lines(title, ["Workload", *USAGE_COLUMNS.values()], rows)
+
+
+def _traffic_ratio(results: Results, name: str, metric: Row) -> str:
+    ratio = targets.ratio(results, name, metric.key)
+    if ratio is None:
+        return verdict(metric, None, results.keys.get(name, Measurement()).failures)
+    return ratio_text(ratio) if metric.is_met(ratio, metric.target) else f"**{ratio_text(ratio)}**"
+
+
+def _limits(results: Results, name: str) -> str:
+    return " / ".join(targets.saturated_resource(results, name, side) or "-" for side in SIDES)
+
+
+def _medians(results: Results, key: str) -> str:
+    return " / ".join(format_number(results.keys.get(key, Measurement()).median(side)) for side in SIDES)
+
+
+def _table_lines(title: str, headings: list[str], rows: list[list[str]]) -> list[str]:
+    return [f"### {title}", "", _line(headings), _line(["---"] * len(headings)), *map(_line, rows), ""]
+
+
 def _line(texts: Iterable[str]) -> str:
     return f"| {' | '.join(texts)} |"
 
@@ -97,10 +180,15 @@ def _line(texts: Iterable[str]) -> str:
 def table(results: Results) -> str:
     """Format the measured rows for the console."""
     lines = []
+    for name in filter(results.keys.__contains__, traffic.WORKLOADS):
+        ratios = (f"{item.key[1:] or 'ratio'} {_traffic_ratio(results, name, item):<9}" for item in TRAFFIC_METRICS)
+        lines.append(f"{name:<30} {_medians(results, name):>21} {' '.join(ratios)} {_limits(results, name)}")
+    if results.keys.keys() >= traffic.WORKLOADS.keys():
+        lines += ["", *_target_lines(results)]
     for section in SECTIONS:
         for row in section.rows:
             measured = results.keys.get(row.key)
-            if measured is not None:
+            if measured is not None and section is not TRAFFIC:
                 title, unit, ours, theirs, ratio, _, _, verdict_text, *cpu_used = cells(row, results)
                 lines.append(
                     f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<17} {ratio:>6} {verdict_text:<11} cpu "
@@ -132,18 +220,22 @@ def missing(results: Results) -> list[str]:
 def document(results: Results) -> str:
     """Render the Markdown report."""
     lines = [INTRODUCTION_FILE.read_text(encoding="utf-8").strip(), ""]
+    lines += ["## Results", "", f"![Throughput, CPU and latency of Odradek relative to Kafka]({CHART_FILE})", ""]
+    lines += _target_lines(results) + _traffic_lines(results)
+    for section in SECTIONS:
+        if section is not TRAFFIC:
+            lines += section_lines(section, results)
+    lines += _failures(results)
+    for path in (CONCLUSION_FILE, METHOD_FILE):
+        lines += [path.read_text(encoding="utf-8").strip(), ""]
     lines += [
         "## Environment",
         "",
         *(f"- {name}: {value}" for name, value in results.environment.items()),
         *_provenance_lines(results),
+        f"- all samples: [{RESULTS_FILE}]({RESULTS_FILE})",
         "",
     ]
-    lines += ["## Results", ""]
-    for section in SECTIONS:
-        lines += section_lines(section, results)
-    lines += _failures(results)
-    lines += [CONCLUSION_FILE.read_text(encoding="utf-8").strip(), ""]
     return "\n".join(lines)
 
 

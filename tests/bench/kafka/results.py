@@ -1,7 +1,7 @@
 """Benchmark samples by key and broker, stored as JSON and merged across runs.
 
 `<row>` holds the row's measurement, and `<row>.cpu` the broker's CPU seconds per million records. Each key also records
-its date, commit and failures.
+its date, commit and failures. Traffic workloads have further `<row>.<metric>` keys.
 """
 
 import dataclasses
@@ -85,6 +85,7 @@ class Results:
 
     def merge(self, later: "Results") -> None:
         """Replace keys with those of a later run. Samples from different runs are never mixed."""
+        self.keys = {key: item for key, item in self.keys.items() if key.partition(".")[0] not in later.keys}
         self.keys.update(later.keys)
         self.environment.update(later.environment)
 

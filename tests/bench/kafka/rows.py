@@ -2,6 +2,7 @@
 
 import dataclasses
 
+from tests.bench.kafka import traffic
 from tests.bench.kafka.brokers import BASELINE, KAFKA
 from tests.bench.kafka.results import CPU_KEY_SUFFIX
 
@@ -52,8 +53,22 @@ def _lower_is_better(
     return Row(key, title, unit, True, target, stretch_target)
 
 
+TRAFFIC = Section(
+    "Realistic traffic", tuple(_higher_is_better(name, item.title) for name, item in traffic.WORKLOADS.items())
+)
+
+TRAFFIC_METRICS = (
+    _higher_is_better("", "throughput", RATE, 0.95, 1.0),
+    _lower_is_better(CPU_KEY_SUFFIX, "broker CPU per record", "µs", 1.0, 0.5),
+    _lower_is_better(".p50", "quiet producer's p50", "ms", 1.0, 0.5),
+    _lower_is_better(".p99", "quiet producer's p99", "ms", 1.0, 0.5),
+    _lower_is_better(".rss", "peak RSS", "MB", 1 / 12, 1 / 20),
+)
+"""The metrics of every traffic workload. Each key is a suffix of the workload's name."""
+CPU_WITHOUT_JIT = _lower_is_better(".cpu_without_jit", "CPU per record without JIT", "µs", 1.0, 0.5)
+
 GOALS = Section(
-    "Main workloads",
+    "Java and raw clients, identical records",
     (
         _higher_is_better("produce-1k", "produce 1 KiB, 64 KiB batches, acks=all, 12 partitions", RATE, 1.0, 1.3),
         _higher_is_better("produce-100b", "produce 100 B, 64 KiB batches, acks=all, 12 partitions", RATE, 1.0, 1.3),
@@ -85,7 +100,8 @@ BASELINE_GOALS = Section(
         Row(key, title, "MB/s", False, target, stretch_target, BASELINE)
         for key, title, target, stretch_target in (
             ("bare-produce-1", "produce 1 KiB records, 16 KiB batches", 0.6, 0.8),
-            ("bare-produce-2", "produce 100 B records, 16 KiB batches", 0.6, 0.8),
+            ("bare-produce-2", "produce 100 B records, 16 KiB batches", 0.7, 0.85),
+            ("bare-produce-3", "produce varied keyed records of about 100 B, 16 KiB batches", 0.7, 0.85),
             ("bare-fetch-1", "fetch 1 MiB, 1 request in flight", 0.7, 0.9),
             ("bare-fetch-2", "fetch 1 MiB, 2 requests in flight", 0.7, 0.9),
         )
@@ -146,6 +162,8 @@ DISK = Section(
         _lower_is_better("clean-stop", "clean shutdown, with produced data", "s"),
         _lower_is_better("clean-start", "clean restart, with produced data", "s"),
         _higher_is_better("compaction", "compaction of 256 MiB, 1/8 retained", "MB/s"),
+        _higher_is_better("varied-compaction", "compaction of a million varied records", "MB/s", 1.0, 1.5),
+        _lower_is_better("offsets-load", "time to restart and load a million offset commits", "s", 1.0, 1 / 1.5),
     ),
 )
 
@@ -162,4 +180,4 @@ TUNED = Section(
     ),
 )
 
-SECTIONS = (GOALS, BASELINE_GOALS, PRODUCE, CONSUME, STATE, DISK, TUNED)
+SECTIONS = (TRAFFIC, GOALS, BASELINE_GOALS, PRODUCE, CONSUME, STATE, DISK, TUNED)

@@ -10,15 +10,16 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from tests.bench.kafka import brokers, process
+from tests.bench.kafka import brokers, process, saturation
 from tests.bench.kafka.brokers import Broker
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Results
 from tests.bench.kafka.tools import PerfTools
 from tests.support import batches
-from tests.support.raw_client import ConnectionClosed, RawClient
+from tests.support.raw_client import ConnectionClosed, RawClient, eventually
 
 START_TIMEOUT_S = 240.0
 REQUEST_TIMEOUT_S = 300.0
+IDLE_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.005
 
 
@@ -58,6 +59,16 @@ class Session:
     def cpu_seconds(self) -> float:
         """Return the broker's CPU seconds since startup."""
         return process.cpu_seconds(self.broker.pid)
+
+    def delete_topic(self, topic: str) -> None:
+        """Delete a topic and wait until its files have been removed."""
+        self.client.delete_topic(topic)
+        directory = self.broker.data_directory
+        eventually(lambda: not any(directory.glob(f"{topic}-*")), timeout_s=REQUEST_TIMEOUT_S, what="log deletion")
+
+    def wait_until_idle(self) -> None:
+        """Wait for dirty pages and background work, so that they do not affect the next measurement."""
+        saturation.wait_until_idle(self.broker.pid, self.broker.data_directory, IDLE_TIMEOUT_S)
 
     def check_record_count(self, topic: str, partitions: int, records: int) -> None:
         """Raise unless the topic contains exactly `records` records."""

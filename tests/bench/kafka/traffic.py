@@ -20,9 +20,8 @@ PROPERTIES = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms":
 """Remove deleted topics immediately instead of during a later measurement."""
 MEASURE_S = 2.0
 LEAD_IN_S = 0.4
-IDLE_TIMEOUT_S = 10.0
 MAX_JIT_CORES = 0.1
-TRANSACTION_RECORDS = 2_000
+TRANSACTION_RECORDS = 20_000
 """Enough for every transaction to write to all 12 partitions, which makes the number of markers predictable."""
 FLUSH_BATCH_BYTES = 16_384
 """With franz-go's default of 1 MB, requests would wait for space in the socket buffer instead of being in flight."""
@@ -107,9 +106,16 @@ def warm_up(session: Session, names: Iterable[str]) -> None:
         flags = {"broker": session.broker.bootstrap, "topic": topic, "input": RECORDS}
         with generators.start([LOADGEN, "produce"], batch_bytes=2048, **flags) as producer:
             producer.call(seconds / 3)
-    for traffic in variants:
-        with _topic(session, "warm-up", traffic) as topic:
-            _measure(session, "warm-up", traffic, topic, min(seconds / 2 / len(variants), 2 * MEASURE_S))
+    variant_s = min(seconds / 2 / len(variants), 2 * MEASURE_S)
+    with generators.start([LOADGEN, "probe"], broker=session.broker.bootstrap, topic=QUIET_TOPIC) as probe:
+        probe.call(1)
+        for traffic in variants:
+            with _topic(session, "warm-up", traffic) as topic:
+                with _start_producer(session, traffic, topic) as producer:
+                    records = producer.call(variant_s)["records"]
+                if traffic.groups:
+                    with generators.start([LOADGEN, "consume"], **flags) as consumer:
+                        consumer.call(records)
 
 
 def is_warm(results: Results, name: str) -> bool:
@@ -119,10 +125,11 @@ def is_warm(results: Results, name: str) -> bool:
 
 
 def run(session: Session, name: str) -> None:
-    """Measure one workload, and leave the broker and the disk idle."""
+    """Measure one workload."""
     traffic = WORKLOADS[name]
     if traffic.is_replay and not _recording(session, name).exists():
         _record(session, name, dataclasses.replace(traffic, is_replay=False))
+        session.wait_until_idle()
     with _topic(session, name, traffic) as topic:
         _measure(session, name, traffic, topic, MEASURE_S * session.scale)
 
@@ -131,7 +138,6 @@ def run(session: Session, name: str) -> None:
 def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
     is_retained = traffic.partitions == RETAINED_PARTITIONS
     topic = "retained" if is_retained else name
-    directory = session.broker.data_directory
     existing = session.client.topic_names()
     if QUIET_TOPIC not in existing:
         session.client.create_topic(QUIET_TOPIC)
@@ -140,14 +146,12 @@ def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
     elif topic not in existing:
         partitions.create_topic(session.client, topic, traffic.partitions)
     if traffic.partitions > 12:
-        saturation.wait_until_idle(session.broker.pid, directory, IDLE_TIMEOUT_S)
+        session.wait_until_idle()
     try:
         yield topic
     finally:
         if not is_retained:
-            session.client.delete_topic(topic)
-            eventually(lambda: not any(directory.glob(f"{topic}-*")), timeout_s=120, what="log deletion")
-        saturation.wait_until_idle(session.broker.pid, directory, IDLE_TIMEOUT_S)
+            session.delete_topic(topic)
 
 
 def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
@@ -204,12 +208,15 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         quiet = probe.call(0)
         after = saturation.Snapshot(broker.pid, clients, broker.data_directory)
 
+    usage = after.usage_since(before)
+    jit_s = usage.jit_cores * (after.time_s - before.time_s)
     values = {
+        "cpu_without_jit": (after.broker_s - before.broker_s - jit_s) * 1e6 / produced["records"],
         "p50": quiet["p50"],
         "p99": quiet["p99"],
         "quiet_samples": quiet["records"],
         "rss": max([*resident, process.peak_megabytes(broker.pid)]),
-        **dataclasses.asdict(after.usage_since(before)),
+        **dataclasses.asdict(usage),
     }
     end_offsets += sum(phase["records"] + phase["transactions"] * traffic.partitions for phase in (lead_in, produced))
     if traffic.is_transactional:  # markers are written after the EndTxn response

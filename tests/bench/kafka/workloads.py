@@ -12,6 +12,7 @@ from tests.bench.kafka import (
     consume,
     idle,
     memory,
+    offsets,
     partitions,
     produce,
     rate,
@@ -35,6 +36,31 @@ class SessionType:
     warms_up: bool = False
     properties: Mapping[str, str] = dataclasses.field(default_factory=dict)
     max_rounds: int = 1_000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PairedSessionType:
+    """Workloads that alternate between two long-running brokers. `warm_up` receives the selected workloads' names."""
+
+    workloads: Mapping[str, Workload]
+    properties: Mapping[str, str]
+    warm_up: Callable[[Session, list[str]], None]
+
+
+def _warm_up_cleaner(session: Session, selected: list[str]) -> None:
+    if "varied-compaction" in selected:
+        compaction.run_varied(session, "warm-up")
+
+
+PAIRED_SESSION_TYPES = {
+    "traffic": PairedSessionType(dict.fromkeys(traffic.WORKLOADS, traffic.run), traffic.PROPERTIES, traffic.warm_up),
+    "maintenance": PairedSessionType(
+        {"varied-compaction": compaction.run_varied, "offsets-load": offsets.run},
+        {**traffic.PROPERTIES, **compaction.PROPERTIES},
+        _warm_up_cleaner,
+    ),
+}
+_PAIRED = [name for session_type in PAIRED_SESSION_TYPES.values() for name in session_type.workloads]
 
 
 def _main() -> dict[str, Workload]:
@@ -66,8 +92,8 @@ SESSION_TYPES = {
 }
 
 SECTIONS = {
-    "traffic": list(traffic.WORKLOADS),
-    "targets": [*traffic.WORKLOADS, "varied-compaction", "offsets-load", baseline.NAME],
+    **{name: list(session_type.workloads) for name, session_type in PAIRED_SESSION_TYPES.items()},
+    "targets": [*_PAIRED, baseline.NAME],
     "main": list(_main()),
 }
 """Names for groups of workloads that have no common prefix."""
@@ -76,7 +102,7 @@ SECTIONS = {
 def names() -> list[str]:
     """Return the full names of all workloads."""
     return [
-        *traffic.WORKLOADS,
+        *_PAIRED,
         *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
         baseline.NAME,
     ]

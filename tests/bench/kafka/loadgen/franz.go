@@ -91,6 +91,8 @@ func newProducer(index int, stats *requestStats) *kgo.Client {
 	}
 	if *transaction > 0 {
 		options = append(options, kgo.TransactionalID(fmt.Sprint(*topic, "-", index)))
+		// A retried batch waits for a metadata refresh, by default for up to 5 s, which is longer than a run.
+		options = append(options, kgo.MetadataMinAge(10*time.Millisecond))
 	}
 	return must(kgo.NewClient(options...))
 }
