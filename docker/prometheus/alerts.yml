@@ -261,6 +261,15 @@ groups:
           summary: "{{ $labels.instance }} is returning {{ $labels.error }} for {{ $labels.request }} requests"
           description: "Responses report storage errors, internal errors or corrupt batches."
           runbook: docs/how-to/alerts.md#odradekservererrors
+      - alert: OdradekProduceTimeouts
+        expr: |
+          rate(odradek_network_errors_total{job="odradek", request="produce", error="REQUEST_TIMED_OUT"}[5m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Produce requests are timing out on {{ $labels.instance }}"
+          description: "Batches were appended but did not become durable within the request timeout."
+          runbook: docs/how-to/alerts.md#odradekproducetimeouts
       - alert: OdradekManyErrors
         expr: |
           sum by (instance, request) (rate(odradek_network_errors_total{job="odradek", request=~"produce|fetch"}[5m]))

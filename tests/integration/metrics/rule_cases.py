@@ -192,6 +192,11 @@ CASES = (
         {series("odradek_network_errors_total", f'{PRODUCE}, error="KAFKA_STORAGE_ERROR"'): growing_from(10, 1)},
     ),
     Case(
+        "OdradekProduceTimeouts",
+        12,
+        {series("odradek_network_errors_total", f'{PRODUCE}, error="REQUEST_TIMED_OUT"'): growing_from(10, 1)},
+    ),
+    Case(
         "OdradekManyErrors",
         26,
         {series("odradek_network_errors_total", f'{PRODUCE}, error="MESSAGE_TOO_LARGE"'): growing_from(10, 30_000)},
