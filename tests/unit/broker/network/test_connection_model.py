@@ -91,7 +91,7 @@ def random_requests(rng: random.Random, client: int) -> list[bytes]:
     return requests
 
 
-@pytest.mark.parametrize("round_number", range(12))
+@pytest.mark.parametrize("round_number", range(40))
 async def test_random_schedule(rng: random.Random, round_number: int, caplog: pytest.LogCaptureFixture) -> None:
     rng.seed(rng.getrandbits(64) + round_number)
     dispatcher = ModelDispatcher(rng)
