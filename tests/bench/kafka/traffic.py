@@ -1,5 +1,6 @@
 """Realistic traffic: franz-go and librdkafka produce varied records next to a quiet producer."""
 
+import collections
 import contextlib
 import dataclasses
 import struct
@@ -18,8 +19,10 @@ from tests.support.raw_client import eventually
 FRANZ_GO, LIBRDKAFKA = "franz-go", "librdkafka"
 PROPERTIES = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms": "100"}
 """Remove deleted topics immediately instead of during a later measurement."""
-MEASURE_S = 2.0
-LEAD_IN_S = 0.4
+MEASURE_S = 1.5
+LEAD_IN_S = 0.3
+LEAD_IN_RECORDS_PER_PARTITION = 50
+"""Enough for a first index entry, so that a run does not include the creation of index files."""
 MAX_JIT_CORES = 0.1
 TRANSACTION_RECORDS = 20_000
 """Enough for every transaction to write to all 12 partitions, which makes the number of markers predictable."""
@@ -193,7 +196,9 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         probe.call(0)
         quiet_offset = session.client.end_offset(QUIET_TOPIC)
         process.reset_peak(broker.pid)
-        lead_in = producer.call(min(LEAD_IN_S, duration_s))
+        lead_in = collections.Counter(producer.call(LEAD_IN_S))
+        while end_offsets + lead_in["records"] < LEAD_IN_RECORDS_PER_PARTITION * traffic.partitions:
+            lead_in.update(producer.call(LEAD_IN_S))
         for consumer in consumers:
             consumer.call(lead_in["records"])
 

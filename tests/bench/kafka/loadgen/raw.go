@@ -25,7 +25,7 @@ import (
 const (
 	produceVersion   = 9
 	replayInFlight   = 5
-	probeInterval    = 4 * time.Millisecond
+	probeInterval    = 3 * time.Millisecond
 	probeConnections = 32
 )
 
