@@ -48,6 +48,8 @@ PARTIAL_HEADER: Final = Struct(">qiibIhi8xqq")
 
 Unpacks to (base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer ID).
 """
+OFFSET_LENGTH_EPOCH: Final = Struct(">qii")
+"""The first three header fields, which the CRC does not cover."""
 _PREFIX: Final = Struct(">qiib")
 _INT64: Final = Struct(">q")
 _INT32: Final = Struct(">i")

@@ -33,6 +33,7 @@ from odradek.protocol.records.batch import (
     MAGIC_V2,
     MIN_BATCH_LENGTH,
     NO_TIMESTAMP,
+    OFFSET_LENGTH_EPOCH,
     PARTIAL_HEADER,
     PREFIX_SIZE,
     TRANSACTIONAL_BIT,
@@ -275,10 +276,10 @@ class LogAppender:
         if state.is_closed:
             raise LogClosed(str(state.tp))
         config = state.config
-        now_ms = state.clock.now_ms()
         if validated is None:
+            now_ms = state.clock.now_ms()
             validated = validate(records, config=config, now_ms=now_ms, origin=origin, request_version=request_version)
-        header, rewritten = validated
+        header, rewritten = validated.header, validated.buffer
         batch = records if rewritten is None else rewritten
         size = len(batch)
         if size > config.segment_bytes:
@@ -289,11 +290,12 @@ class LogAppender:
         last_offset = base_offset + header.last_offset_delta
         max_timestamp = header.max_timestamp
         delivery = state.delivery
+        now_ms = 0 if delivery is None else state.clock.now_ms()
         if delivery is not None and origin is _CLIENT:
             try:
                 delivery.validate_timestamp(max_timestamp, now_ms)
             except InvalidTimestamp:
-                duplicate = state.producers.check(header, origin, None) if header.producer_id >= 0 else None
+                duplicate = state.producers.check(header, origin, None)
                 if duplicate is None:
                     raise
                 return self._duplicate_result(duplicate)
@@ -309,21 +311,17 @@ class LogAppender:
             or segment.is_index_full
             or last_offset - segment.base_offset > MAX_RELATIVE_OFFSET
         ):
-            segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp, now_ms)
+            segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp)
             segment_size = segment.log.size
 
-        has_producer = header.producer_id >= 0
-        marker = None
-        if has_producer:
-            if header.attributes & CONTROL_BIT:
-                marker = read_txn_marker(header, batch)
-            duplicate = state.producers.check(header, origin, marker)
-            if duplicate is not None:
-                return self._duplicate_result(duplicate)
+        marker = read_txn_marker(header, batch) if header.attributes & CONTROL_BIT and header.producer_id >= 0 else None
+        duplicate = state.producers.check(header, origin, marker)
+        if duplicate is not None:
+            return self._duplicate_result(duplicate)
 
-        if type(batch) is bytes or (type(batch) is memoryview and batch.readonly):
+        if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
             batch = bytearray(batch)
-        patch_offset_and_epoch(batch, 0, base_offset, leader_epoch)  # type: ignore[arg-type]  # writable by now
+        OFFSET_LENGTH_EPOCH.pack_into(batch, 0, base_offset, header.batch_length, leader_epoch)
         epochs = state.epochs
         if leader_epoch != epochs.latest_epoch:
             epochs.assign(leader_epoch, base_offset)
@@ -331,14 +329,10 @@ class LogAppender:
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
             raise self._undo_append(segment, segment_size, base_offset, error) from error
-        if has_producer:
-            stored_header = _new_tuple(BatchHeader, (base_offset, *header[1:]))
-            if marker is None:
-                state.producers.append(stored_header)  # only a marker can add a transaction index entry
-            else:
-                self._update_producer_state(segment, stored_header, marker)
+        if marker is None:
+            state.producers.append_at(header, base_offset)
         else:
-            state.producers.map_end_offset = last_offset + 1
+            self._update_producer_state(segment, header._replace(base_offset=base_offset), marker)
         offsets.log_end_offset = last_offset + 1
         if delivery is not None:
             delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
@@ -388,9 +382,7 @@ class LogAppender:
         if state.config is not self._config:
             self._apply_config(state.config)
         first_offset, last_offset = batch_set.first_offset, batch_set.last_offset
-        segment = self._maybe_roll(
-            batch_set.size, first_offset, last_offset, batch_set.max_timestamp, state.clock.now_ms()
-        )
+        segment = self._maybe_roll(batch_set.size, first_offset, last_offset, batch_set.max_timestamp)
         segment_size = segment.log.size
         for epoch, base_offset in batch_set.epochs:
             state.epochs.assign(epoch, base_offset)
@@ -454,12 +446,10 @@ class LogAppender:
         self._config = config
         self._max_segment_ms = config.max_segment_ms
 
-    def _maybe_roll(
-        self, size: int, first_offset: int, last_offset: int, max_timestamp: int, now_ms: int
-    ) -> LogSegment:
+    def _maybe_roll(self, size: int, first_offset: int, last_offset: int, max_timestamp: int) -> LogSegment:
         state = self._state
         segment = state.segments.active
-        config = state.config
+        config, now_ms = state.config, state.clock.now_ms()
         if not should_roll(segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms):
             return segment
         try:

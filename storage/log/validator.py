@@ -17,7 +17,7 @@ The append assigns the base offset and leader epoch, which the CRC does not cove
 Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for per-record errors.
 """
 
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NoReturn
 
 from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
 from odradek.protocol.records import Buffer
@@ -85,12 +85,19 @@ _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATI
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
-class ValidatedBatch(NamedTuple):
-    """A valid batch and its header as it will be stored, except for base offset and leader epoch."""
+class ValidatedBatch:
+    """A valid batch.
 
-    header: BatchHeader
-    buffer: bytearray | None
-    """The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place)."""
+    Args:
+        header: The header as it will be stored, except for base offset and leader epoch.
+        buffer: The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place).
+    """
+
+    __slots__ = ("buffer", "header")
+
+    def __init__(self, header: BatchHeader, buffer: bytearray | None) -> None:
+        self.header = header
+        self.buffer = buffer
 
 
 def validate(
@@ -129,29 +136,15 @@ def validate(
     if size < HEADER_SIZE:
         _reject_partial_header(records)
     header = header_from_fields(HEADER.unpack_from(records))
-    (
-        base_offset,
-        length,
-        _,
-        magic,
-        crc,
-        attributes,
-        last_offset_delta,
-        base_timestamp,
-        _,
-        producer_id,
-        _,
-        sequence,
-        count,
-    ) = header
-    if magic != MAGIC_V2 or length + LOG_OVERHEAD != size:
-        _reject_framing(magic, length, size)
+    if header.magic != MAGIC_V2 or header.batch_length + LOG_OVERHEAD != size:
+        _reject_framing(header.magic, header.batch_length, size)
+    attributes, base_timestamp, count = header.attributes, header.base_timestamp, header.record_count
     codec = attributes & CODEC_MASK
     if codec >= _ZSTD:
         _check_codec(codec, request_version)
     is_client = origin is _CLIENT
-    if base_offset and is_client:
-        raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {base_offset}")
+    if header.base_offset and is_client:
+        raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {header.base_offset}")
     if size > config.max_message_bytes and (is_client or origin not in _UNCHECKED_ORIGINS):
         raise RecordTooLarge(size, config.max_message_bytes)
     target_codec = codec
@@ -161,12 +154,11 @@ def validate(
     if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
         raise InlineLimitExceeded
     view = records if isinstance(records, memoryview) else memoryview(records)
-    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != crc:
-        raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {crc:#010x}")
+    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
+        raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {header.crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
-        return _accept_unchanged(header)
-    if count != last_offset_delta + 1 or count <= 0 or attributes & CONTROL_BIT or (producer_id >= 0 and sequence < 0):
-        _check_header(header, is_client)
+        return ValidatedBatch(header, None)
+    _check_header(header, is_client)
 
     data = _decompress_records(codec, view[HEADER_SIZE:], header, config, inline) if codec else records
     if inline and len(data) > max_inline_bytes:
@@ -208,13 +200,8 @@ def validate(
             header, record_bytes, config, CompressionType(target_codec), stored_attributes, max_timestamp
         )
     if max_timestamp == header.max_timestamp and stored_attributes == attributes:
-        return _accept_unchanged(header)
+        return ValidatedBatch(header, None)
     return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
-
-
-def _accept_unchanged(header: BatchHeader) -> ValidatedBatch:
-    """Return the result for a batch that is stored unchanged."""
-    return tuple.__new__(ValidatedBatch, (header, None))
 
 
 def _rewrite_timestamps(records: Buffer, header: BatchHeader, attributes: int, max_timestamp: int) -> ValidatedBatch:
@@ -265,9 +252,9 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
         raise InvalidOffsets(f"Record batch declares {count} records in {header.last_offset_delta + 1} offsets")
     if not is_client:
         return
-    if header.is_control:
+    if header.attributes & CONTROL_BIT:
         raise InvalidOffsets("Clients are not allowed to write control records")
-    if header.has_producer_id and header.base_sequence < 0:
+    if header.base_sequence < 0 <= header.producer_id:
         raise InvalidOffsets(
             f"Record batch of producer id {header.producer_id} has the invalid sequence number {header.base_sequence}"
         )

@@ -40,6 +40,7 @@ logger: Final = logging.getLogger(__name__)
 DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
+_new_tuple: Final = tuple.__new__
 _CLIENT: Final = AppendOrigin.CLIENT
 _COORDINATOR: Final = AppendOrigin.COORDINATOR
 _REPLICATION: Final = AppendOrigin.REPLICATION
@@ -307,14 +308,23 @@ class ProducerStateManager:
         Returns:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
-        base_offset = header.base_offset
+        self.append_at(header, header.base_offset)
+        if marker is None or header.producer_id < 0 or not header.attributes & CONTROL_BIT:
+            return None
+        return self._end_transaction(header, marker)
+
+    def append_at(self, header: BatchHeader, base_offset: int) -> None:
+        """Apply a written batch that is not a transaction marker.
+
+        Args:
+            header: The batch header, whose base offset is ignored.
+            base_offset: The offset at which the batch was written.
+        """
         attributes, last_offset_delta = header.attributes, header.last_offset_delta
         self.map_end_offset = base_offset + last_offset_delta + 1
         producer_id = header.producer_id
-        if producer_id < 0:
-            return None
-        if attributes & CONTROL_BIT:
-            return None if marker is None else self._end_transaction(header, marker)
+        if producer_id < 0 or attributes & CONTROL_BIT:
+            return
         entry = self.producers.get(producer_id)
         if entry is None:
             entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
@@ -323,7 +333,7 @@ class ProducerStateManager:
             entry.maybe_update_epoch(producer_epoch)
         last_sequence = (first_sequence + last_offset_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence
         entry.batches.append(
-            tuple.__new__(
+            _new_tuple(
                 BatchMetadata,
                 (first_sequence, last_sequence, base_offset + last_offset_delta, last_offset_delta, timestamp),
             )
@@ -334,7 +344,6 @@ class ProducerStateManager:
             if entry.current_txn_first_offset < 0:
                 entry.current_txn_first_offset = base_offset
                 self._ongoing_txns[base_offset] = producer_id
-        return None
 
     def replay(self, buffer: Buffer) -> Iterator[CompletedTxn]:
         """Apply the complete batches in `buffer` in order and yield the transactions they complete.

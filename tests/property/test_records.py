@@ -30,7 +30,7 @@ row_lists = st.lists(rows, min_size=1, max_size=12)
 
 @st.composite
 def repeating_rows(draw):
-    """Generate runs of identically shaped records, which exercise the scan's fast path."""
+    """Generate runs of identically shaped records."""
     out = []
     for _ in range(draw(st.integers(1, 4))):
         key, value, headers, _ = draw(rows)

@@ -358,7 +358,8 @@ def test_result_header_is_batch_header():
 def test_ordinary_batch_is_validated_inline(codec):
     count = 500 if codec else 8000
     batch = build_batch([(b"key", bytes(100), [("h", b"v")] * 3)] * count, timestamp=NOW, codec=codec)
-    assert accept(batch, inline=True) == (parse_header(batch), None)
+    result = accept(batch, inline=True)
+    assert (result.header, result.buffer) == (parse_header(batch), None)
 
 
 @pytest.mark.parametrize(
@@ -387,4 +388,10 @@ def test_expensive_batch_is_unchanged_inline_and_accepted_in_executor(records, c
 def test_record_errors_are_collected_inline_only_for_small_batches(count, inline_error):
     batch = make_batch(*[b"v"] * count, timestamp=NOW + 2 * HOUR)
     assert_rejected(inline_error, batch, inline=True)
+    assert_rejected(InvalidTimestamp, batch)
+
+
+@pytest.mark.parametrize("extreme", [2**63 - 1, -(2**63)])
+def test_timestamp_that_would_wrap_into_the_allowed_range_is_rejected(extreme):
+    batch = modify_batch(make_batch(b"v"), encode_record(0, extreme, b"k", b"v", ()), base_timestamp=extreme)
     assert_rejected(InvalidTimestamp, batch)
