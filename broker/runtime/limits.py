@@ -1,6 +1,6 @@
 """Divides the process's file descriptor and memory limits among their uses.
 
-Log segments get up to a quarter of the descriptors, a fixed number is reserved for other files, and connections get the
+Log segments get up to half of the descriptors, a fixed number is reserved for other files, and connections get the
 rest. Otherwise too many clients could make opening a file fail, which would take a log directory offline.
 """
 
@@ -17,24 +17,24 @@ RESERVED_FDS = 256
 
 The reservation is capped at a quarter of the descriptor limit.
 """
-MAX_OPEN_SEGMENTS = 4096
-"""Upper bound on segments with open files, however high the descriptor limit is."""
-MIN_OPEN_SEGMENTS = 8
+MAX_OPEN_SEGMENT_FILES = 20_480
+MIN_OPEN_SEGMENT_FILES = 8 * FILES_PER_SEGMENT
 
 PAGE_CACHE_FRACTION = 0.5
 """The default limit on recently written log data in the page cache, as a fraction of the memory limit."""
 
 
-def max_open_segments(fd_limit: int) -> int:
-    """Return how many segments may keep their files open.
+def max_open_segment_files(fd_limit: int) -> int:
+    """Return how many files the log segments may keep open.
 
     Args:
         fd_limit: The process's file descriptor limit.
 
     Returns:
-        The number that fits in a quarter of the limit, clamped between MIN_OPEN_SEGMENTS and MAX_OPEN_SEGMENTS.
+        A quarter of the first 4,096 descriptors and half of the rest, within fixed bounds.
     """
-    return max(MIN_OPEN_SEGMENTS, min(MAX_OPEN_SEGMENTS, fd_limit // 4 // FILES_PER_SEGMENT))
+    share = max(fd_limit // 4, fd_limit // 2 - 1024)
+    return max(MIN_OPEN_SEGMENT_FILES, min(MAX_OPEN_SEGMENT_FILES, share))
 
 
 def first_reserved_fd(fd_limit: int) -> int:
@@ -49,7 +49,7 @@ def first_reserved_fd(fd_limit: int) -> int:
     Returns:
         The limit minus the descriptors reserved for segments and other files.
     """
-    return fd_limit - max_open_segments(fd_limit) * FILES_PER_SEGMENT - min(RESERVED_FDS, fd_limit // 4)
+    return fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 4)
 
 
 def current_thread_predicate() -> Callable[[], bool]:

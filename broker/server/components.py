@@ -33,7 +33,7 @@ from odradek.broker.runtime.limits import (
     current_thread_predicate,
     default_page_cache_bytes,
     first_reserved_fd,
-    max_open_segments,
+    max_open_segment_files,
 )
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
@@ -112,7 +112,7 @@ class StorageComponents:
             producer_id_expiration_ms=log_manager_config.producer_id_expiration_ms,
             stats=stats,
             page_cache=page_cache,
-            open_files=OpenSegmentCache(max_open_segments(open_files_limit), current_thread_predicate()),
+            open_files=OpenSegmentCache(max_open_segment_files(open_files_limit), current_thread_predicate()),
         )
         self.fsync_stats.register_dirs((*(log_dir.path for log_dir in self.logs.dirs), runtime.config.metadata_log_dir))
         self.recovery = LogRecoveryManager(

@@ -173,6 +173,8 @@ class LogFile:
                     file, direct_file, self.size, reserve_bytes=reserve_bytes, cache_bytes=cache_bytes
                 )
                 self.writer = self
+                if self.open_segment_handle is not None:
+                    self.open_segment_handle.on_opened()
             else:
                 try_reserve(file, reserve_bytes)
         return self.writer

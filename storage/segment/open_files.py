@@ -1,4 +1,4 @@
-"""A broker-wide limit on the number of segments with open files.
+"""A broker-wide limit on the number of open segment files.
 
 Closing an idle segment is cheap and reopening it takes about ten microseconds, so a broker can host many partitions
 with few descriptors. Segments are queued in the order in which they were opened. When the limit is exceeded, the first
@@ -40,17 +40,22 @@ class OpenSegment(Protocol):
 class OpenSegmentCache:
     """The segments with open files, in eviction order.
 
+    The limit counts files, because most segments have only their `.log` open. A segment is charged for each file that
+    it opens, up to FILES_PER_SEGMENT, until it is removed.
+
     Args:
-        max_segments: Maximum number of open segments, or None for no limit.
+        max_files: Maximum number of open files, or None for no limit.
         is_owner_thread: Returns whether the caller is on the event loop thread.
     """
 
-    __slots__ = ("_is_owner_thread", "_size_by_segment", "max_segments")
+    __slots__ = ("_file_count", "_file_count_by_segment", "_is_owner_thread", "_size_by_segment", "max_files")
 
-    def __init__(self, max_segments: int | None = None, is_owner_thread: Callable[[], bool] = lambda: True) -> None:
-        self.max_segments = max_segments
+    def __init__(self, max_files: int | None = None, is_owner_thread: Callable[[], bool] = lambda: True) -> None:
+        self.max_files = max_files
         self._is_owner_thread = is_owner_thread
         self._size_by_segment: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
+        self._file_count_by_segment: dict[OpenSegment, int] = {}
+        self._file_count = 0
 
     def __len__(self) -> int:
         return len(self._size_by_segment)
@@ -58,18 +63,24 @@ class OpenSegmentCache:
     def add(self, segment: OpenSegment) -> None:
         """Track a segment that opened a file, evicting others if the limit is exceeded."""
         self._size_by_segment[segment] = segment.size
-        if self.max_segments is not None and len(self._size_by_segment) > self.max_segments and self._is_owner_thread():
-            self._evict(self.max_segments, exclude=segment)
+        count = self._file_count_by_segment.get(segment, 0)
+        if count < FILES_PER_SEGMENT:
+            self._file_count_by_segment[segment] = count + 1
+            self._file_count += 1
+        if self.max_files is not None and self._file_count > self.max_files and self._is_owner_thread():
+            self._evict(self.max_files, exclude=segment)
 
     def disable_eviction(self) -> None:
         """Stop evicting, before the logs are handed to other threads to be closed."""
-        self.max_segments = None
+        self.max_files = None
 
     def remove(self, segment: OpenSegment) -> None:
         """Stop tracking a segment."""
         self._size_by_segment.pop(segment, None)
+        count = self._file_count_by_segment.pop(segment, 0)
+        self._file_count -= count
 
-    def _evict(self, max_segments: int, *, exclude: OpenSegment) -> None:
+    def _evict(self, max_files: int, *, exclude: OpenSegment) -> None:
         """Close idle segments until the limit is met, visiting each at most twice."""
         for _ in range(2 * len(self._size_by_segment)):
             segment, previous_size = self._size_by_segment.popitem(last=False)
@@ -77,7 +88,7 @@ class OpenSegmentCache:
                 self._size_by_segment[segment] = segment.size
                 continue
             segment.release_files()
-            if len(self._size_by_segment) <= max_segments:
+            if self._file_count <= max_files:
                 return
 
 
@@ -91,7 +102,7 @@ class OpenSegmentHandle:
         self._segment = segment
 
     def on_opened(self) -> None:
-        """Track the segment, even if only one of its indexes is open."""
+        """Count one more open file of the segment."""
         self._cache.add(self._segment)
 
     def on_closed(self) -> None:

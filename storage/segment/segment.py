@@ -190,9 +190,8 @@ class LogSegment:
             open_files: The broker-wide limit on segments with open files.
         """
         handle = OpenSegmentHandle(open_files, self)
-        self.log.open_segment_handle = self.offset_index.file.open_segment_handle = (
-            self.time_index.file.open_segment_handle
-        ) = handle
+        self.log.open_segment_handle = self.txn_index.open_segment_handle = handle
+        self.offset_index.file.open_segment_handle = self.time_index.file.open_segment_handle = handle
 
     # --- lifecycle and index loading ---
 
@@ -287,6 +286,7 @@ class LogSegment:
         self.time_index.file.make_writable(max_bytes)
         self.offset_index.file.close_without_trim()
         self.time_index.file.close_without_trim()
+        self.txn_index.close()
         self.log.untrack_if_closed()
         self.is_active = True
         self._update_index_full()

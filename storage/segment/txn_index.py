@@ -14,6 +14,7 @@ from typing import NamedTuple
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptIndex
 from odradek.storage.segment.names import CLEANED_SUFFIX
+from odradek.storage.segment.open_files import OpenSegmentHandle
 
 ENTRY = Struct(">hqqqq")
 VERSION = 0
@@ -49,7 +50,7 @@ class TransactionIndex:
         base_offset: Base offset of the segment.
     """
 
-    __slots__ = ("_file", "_fs", "base_offset", "path", "size")
+    __slots__ = ("_file", "_fs", "base_offset", "open_segment_handle", "path", "size")
 
     def __init__(self, fs: FileSystem, path: str, base_offset: int) -> None:
         self._fs = fs
@@ -57,6 +58,7 @@ class TransactionIndex:
         self.base_offset = base_offset
         self.size = 0  # bytes in use
         self._file: File | None = None
+        self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def load(self, size_bytes: int) -> None:
         """Initialize from the size of an existing file.
@@ -178,4 +180,6 @@ class TransactionIndex:
     def _open(self, *, create: bool) -> File:
         if self._file is None:
             self._file = self._fs.open(self.path, create=create)
+            if self.open_segment_handle is not None:
+                self.open_segment_handle.on_opened()
         return self._file

@@ -8,13 +8,12 @@ import pytest
 
 from odradek._platform import raise_fd_limit
 from odradek.broker.runtime.limits import (
-    MAX_OPEN_SEGMENTS,
+    MAX_OPEN_SEGMENT_FILES,
     RESERVED_FDS,
     current_thread_predicate,
     first_reserved_fd,
-    max_open_segments,
+    max_open_segment_files,
 )
-from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 
 def test_soft_limit_is_raised() -> None:
@@ -28,16 +27,16 @@ def test_soft_limit_is_raised() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit", "segments"), [(128, 8), (1024, 51), (65_536, 3276), (sys.maxsize, MAX_OPEN_SEGMENTS)]
+    ("limit", "files"), [(128, 40), (1024, 256), (20_000, 8976), (sys.maxsize, MAX_OPEN_SEGMENT_FILES)]
 )
-def test_segments_get_a_quarter_of_the_descriptors_within_bounds(limit: int, segments: int) -> None:
-    assert max_open_segments(limit) == segments
+def test_segments_get_a_share_of_the_descriptors_within_bounds(limit: int, files: int) -> None:
+    assert max_open_segment_files(limit) == files
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(128, 56), (1024, 1024 - 255 - 256), (1 << 20, (1 << 20) - 20_736)])
+@pytest.mark.parametrize(("limit", "expected"), [(128, 56), (1024, 1024 - 256 - 256), (1 << 20, (1 << 20) - 20_736)])
 def test_descriptors_are_reserved_for_files(limit: int, expected: int) -> None:
     assert first_reserved_fd(limit) == expected
-    assert limit - expected >= max_open_segments(limit) * FILES_PER_SEGMENT + min(RESERVED_FDS, limit // 4)
+    assert limit - expected >= max_open_segment_files(limit) + min(RESERVED_FDS, limit // 4)
 
 
 def test_thread_predicate_is_true_only_in_creating_thread() -> None:

@@ -4,7 +4,7 @@ import random
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.segment.open_files import FILES_PER_SEGMENT, OpenSegmentCache
+from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch, batch_headers, read_all
 
@@ -79,6 +79,17 @@ def test_segment_being_opened_is_never_evicted():
     assert open_names(segments) == "b"
 
 
+def test_limit_counts_files():
+    cache = OpenSegmentCache(4)
+    segments = open_fakes(cache, "abcd")
+    segments["d"].open()
+    segments["d"].open()
+    assert open_names(segments) == "cd"
+    segments["d"].release_files()
+    segments.update(open_fakes(cache, "efg"))
+    assert open_names(segments) == "cefg"
+
+
 def test_only_owner_thread_evicts():
     is_owner = False
     cache = OpenSegmentCache(2, lambda: is_owner)
@@ -114,7 +125,7 @@ def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
         elif action < 0.9:
             log.flush()
         assert len(cache) <= 3
-        assert len(os.listdir("/proc/self/fd")) <= before + 3 * FILES_PER_SEGMENT
+        assert len(os.listdir("/proc/self/fd")) <= before + 3
     for log, count in zip(logs, counts, strict=True):
         assert [header.base_offset for header in batch_headers(read_all(log))] == list(range(count))
         log.close()
@@ -141,7 +152,7 @@ def test_segment_with_only_index_open_is_tracked(fs, clock, rng, tmp_path):
     for log in logs:
         assert log.plan_record_timestamp_lookup([5]).run().keys() == {5}
         assert 0 < len(cache) <= 3
-    assert len(os.listdir("/proc/self/fd")) <= before + 3 * FILES_PER_SEGMENT
+    assert len(os.listdir("/proc/self/fd")) <= before + 3
     for log in logs:
         log.close()
     assert len(cache) == 0
