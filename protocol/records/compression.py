@@ -18,7 +18,7 @@ from functools import cache
 from importlib import import_module
 from io import BytesIO
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded
@@ -76,9 +76,17 @@ _BLOCKS_PER_GIL_RELEASE: Final = 1024
 
 _INT32: Final = Struct(">i")
 
-_library: Final = cache(import_module)
 _contexts: Final = threading.local()
 """Each thread's reusable lz4 and zstd decompression contexts."""
+
+
+@cache
+def _library(name: str) -> Any:
+    """Import a codec's library and prepare the allocator for its output buffers."""
+    # Freeing a large block raises glibc's dynamic mmap and trim thresholds (see mallopt(3)). Otherwise, the buffers of
+    # each large batch are returned to the kernel and faulted in again, which doubles the decompression time.
+    bytes(2 * _CHUNK_SIZE)
+    return import_module(name)
 
 
 def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:

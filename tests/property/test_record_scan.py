@@ -7,6 +7,7 @@ import pytest
 
 from odradek.protocol.records.errors import InlineLimitExceeded, InvalidBatch
 from odradek.protocol.records.scan import scan_records
+from odradek.protocol.records.varint import read_varint, read_varlong
 
 
 class Malformed(Exception):
@@ -60,7 +61,7 @@ def outcome(function, *arguments):
     try:
         return function(*arguments)
     except (Malformed, InvalidBatch):
-        return None
+        return "rejected"
     except InlineLimitExceeded:
         return outcome(function, *arguments[:-1])
 
@@ -72,7 +73,7 @@ def assert_agreement(data: bytes, count: int) -> bool:
     # After a long prefix, the scan reads the view instead of copying it.
     view = memoryview(bytes(50_000) + data)
     assert outcome(scan_records, view, count, 50_000, True) == expected, (data.hex(), count)
-    return expected is not None
+    return expected != "rejected"
 
 
 def varint(value: int, width: int = 1) -> bytes:
@@ -113,6 +114,14 @@ def test_boundary_values_in_every_field_and_width(fields):
                 data = encode(fields, target, lambda value, change=change, width=width: varint(value + change, width))
                 for variant in (data, data[:-1], data + b"\0"):
                     assert_agreement(variant, 1)
+
+
+@pytest.mark.parametrize(("read", "bits"), [(read_varint, 32), (read_varlong, 64)])
+def test_varint_range(read, bits):
+    for value in BOUNDARIES:
+        data = varint(value)
+        fits = -(2 ** (bits - 1)) <= value < 2 ** (bits - 1)
+        assert outcome(read, data, 0) == ((value, len(data)) if fits else "rejected")
 
 
 def random_record(rng: random.Random, index: int) -> bytes:
