@@ -93,7 +93,6 @@ def random_requests(rng: random.Random, client: int) -> list[bytes]:
 
 @pytest.mark.parametrize("round_number", range(40))
 async def test_random_schedule(rng: random.Random, round_number: int, caplog: pytest.LogCaptureFixture) -> None:
-    rng.seed(rng.getrandbits(64) + round_number)
     dispatcher = ModelDispatcher(rng)
     resources = create_resources(dispatcher)
     responses = {}
@@ -112,6 +111,8 @@ async def test_random_schedule(rng: random.Random, round_number: int, caplog: py
                     peer.read(rng.choice(chunk_sizes))
             while dispatcher.completions and rng.random() < completion_rate:
                 dispatcher.completions.pop(rng.randrange(len(dispatcher.completions)))()
+            for free_buffer in (resources.shared_buffer, *resources.buffer_pool):
+                free_buffer[:8] = b"poisoned"
             advance_loop_time(0.001)
             await asyncio.sleep(0)
             assert not caplog.records, "a callback or task failed"
