@@ -24,7 +24,7 @@ from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
-PER_RECORD_SOURCES = ("_keys.c", "_scan.c", "_varint.c")
+PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
 """Generated files with loops over native integers, which take a third less time when fully optimised."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -11,14 +12,16 @@ from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import append_marker
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
-from odradek.protocol.records.batch import iter_batches, parse_header
+from odradek.protocol.records.batch import parse_header
+from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
+from odradek.storage.segment.log_file import find_last_batch
 from odradek.storage.types import AppendOrigin, TopicPartition
 
-LOAD_BUFFER_BYTES = 4 * 1024 * 1024
+LOAD_BUFFER_BYTES = 1024 * 1024
 """Size of each read while a coordinator loads its state."""
 
 
@@ -96,17 +99,18 @@ class InternalTopicLog:
         """
         return await append_marker(self._partitions, TopicPartition(self._topic, partition), marker)
 
-    async def scan(self, partition: int) -> AsyncIterator[memoryview]:
+    async def scan(self, partition: int) -> AsyncIterator[bytes]:
         """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.
 
         Args:
             partition: Partition index.
 
         Yields:
-            Each batch from the log start offset to the high watermark.
+            Chunks of complete batches, from the log start offset to the high watermark.
 
         Raises:
             StorageFailure: A read failed and the log directory was taken offline.
+            CorruptBatch: A batch header is invalid.
         """
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
@@ -114,19 +118,20 @@ class InternalTopicLog:
             data = await self._read(log, offset)
             if not data:
                 return
-            for position, header in iter_batches(data):
-                if header.next_offset > offset:
-                    yield data[position : position + header.size_bytes]
-                    offset = header.next_offset
+            last = find_last_batch(data)
+            if last is None or last.last_offset < offset:
+                raise CorruptBatch(f"no complete batch at offset {offset} of {log.path}")
+            yield data[: last.start + last.size]
+            offset = last.last_offset + 1
 
-    async def _read(self, log: PartitionLog, offset: int) -> memoryview:
+    async def _read(self, log: PartitionLog, offset: int) -> bytes:
         try:
             result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
             if result.region is None:
-                return memoryview(b"")
+                return b""
             try:
                 read = partial(result.region.read, log.config.read_buffer_cap_bytes)
-                return memoryview(await self._run_io(os.path.dirname(log.path), read))
+                return await self._run_io(os.path.dirname(log.path), read)
             finally:
                 result.region.release()
         except OSError as error:

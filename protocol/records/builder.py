@@ -196,7 +196,7 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     """
     size = HEADER_SIZE + len(payload)
     batch = bytearray(size)
-    HEADER.pack_into(batch, 0, *header._replace(batch_length=size - LOG_OVERHEAD, crc=0))
+    HEADER.pack_into(batch, 0, header.base_offset, size - LOG_OVERHEAD, *header[2:])
     batch[HEADER_SIZE:] = payload
     _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
     return batch

@@ -7,9 +7,7 @@ from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, parse_header
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, decompress
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch, RecordBodyTooLarge
-from odradek.protocol.records.varint import read_varint, read_varlong
-
-Headers = tuple[tuple[str, bytes | None], ...]
+from odradek.protocol.records.view import Headers, RecordView
 
 
 class Record(NamedTuple):
@@ -97,12 +95,12 @@ def iter_uncompressed_records(header: BatchHeader, record_data: Buffer) -> Itera
     data = record_data if isinstance(record_data, bytes) else bytes(record_data)
     append_time = header.max_timestamp if header.timestamp_type is TimestampType.LOG_APPEND_TIME else None
     position = 0
-    try:
-        for _ in range(header.record_count):
-            record, position = _read_record(data, position, header.base_offset, header.base_timestamp)
-            yield record if append_time is None else record._replace(timestamp=append_time)
-    except IndexError:
-        raise InvalidBatch("record runs past the end of the batch") from None
+    for _ in range(header.record_count):
+        view = RecordView(data, position, len(data))
+        offset = header.base_offset + view.offset_delta
+        timestamp = header.base_timestamp + view.timestamp_delta if append_time is None else append_time
+        yield _new_record(Record, (offset, timestamp, view.key(), view.value(), view.headers()))
+        position = view.end
     if position != len(data):
         raise InvalidBatch(f"{len(data) - position} bytes follow the last record")
 
@@ -133,98 +131,13 @@ def find_by_timestamp(
     has_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
     if has_append_time and header.max_timestamp < timestamp:
         return None
-    min_timestamp_delta = timestamp - header.base_timestamp
-    min_offset_delta = start_offset - header.base_offset
     position = 0
-    try:
-        for _ in range(header.record_count):
-            raw = data[position]
-            if raw < 0x80:
-                length = (raw >> 1) ^ -(raw & 1)
-                position += 1
-            else:
-                length, position = read_varint(data, position)
-            end = position + length
-            if length < 0 or end > size:
-                raise InvalidBatch(f"invalid record size {length} with {size - position} bytes remaining")
-            if length > max_body_bytes:
-                raise RecordBodyTooLarge(length, max_body_bytes)
-            position += 1
-            raw = data[position]
-            if raw < 0x80:
-                timestamp_delta = (raw >> 1) ^ -(raw & 1)
-                position += 1
-            else:
-                timestamp_delta, position = read_varlong(data, position)
-            if has_append_time or timestamp_delta >= min_timestamp_delta:
-                offset_delta, _ = read_varint(data, position)
-                if offset_delta >= min_offset_delta:
-                    record_timestamp = (
-                        header.max_timestamp if has_append_time else header.base_timestamp + timestamp_delta
-                    )
-                    return record_timestamp, header.base_offset + offset_delta
-            position = end
-    except IndexError:
-        raise InvalidBatch("record runs past the end of the batch") from None
+    for _ in range(header.record_count):
+        view = RecordView(data, position, size)
+        if view.body_size > max_body_bytes:
+            raise RecordBodyTooLarge(view.body_size, max_body_bytes)
+        record_timestamp = header.max_timestamp if has_append_time else header.base_timestamp + view.timestamp_delta
+        if record_timestamp >= timestamp and header.base_offset + view.offset_delta >= start_offset:
+            return record_timestamp, header.base_offset + view.offset_delta
+        position = view.end
     return None
-
-
-def _read_record(data: bytes, position: int, base_offset: int, base_timestamp: int) -> tuple[Record, int]:
-    """Read one record, decoding the common one-byte varints inline."""
-    length, position = read_varint(data, position)
-    end = position + length
-    if length < 0 or end > len(data):
-        raise InvalidBatch(f"invalid record size {length} with {len(data) - position} bytes remaining")
-    position += 1
-    raw = data[position]
-    if raw < 0x80:
-        timestamp_delta = (raw >> 1) ^ -(raw & 1)
-        position += 1
-    else:
-        timestamp_delta, position = read_varlong(data, position)
-    raw = data[position]
-    if raw < 0x80:
-        offset_delta = (raw >> 1) ^ -(raw & 1)
-        position += 1
-    else:
-        offset_delta, position = read_varint(data, position)
-    key, position = _read_nullable_bytes(data, position, end)
-    value, position = _read_nullable_bytes(data, position, end)
-    headers: Headers = ()
-    if data[position]:
-        headers, position = _read_headers(data, position, end)
-    else:
-        position += 1
-    if position != end:
-        raise InvalidBatch(f"record size differs from its declared length by {end - position} bytes")
-    fields = (base_offset + offset_delta, base_timestamp + timestamp_delta, key, value, headers)
-    return _new_record(Record, fields), position
-
-
-def _read_headers(data: bytes, position: int, end: int) -> tuple[Headers, int]:
-    count, position = read_varint(data, position)
-    if not 0 <= count <= end - position:
-        raise InvalidBatch(f"record declares {count} headers in {end - position} bytes")
-    headers: list[tuple[str, bytes | None]] = []
-    for _ in range(count):
-        name, position = _read_nullable_bytes(data, position, end)
-        if name is None:
-            raise InvalidBatch("record header has no key")
-        content, position = _read_nullable_bytes(data, position, end)
-        headers.append((name.decode("utf-8", "surrogateescape"), content))
-    return tuple(headers), position
-
-
-def _read_nullable_bytes(data: bytes, position: int, end: int) -> tuple[bytes | None, int]:
-    raw = data[position]
-    if raw < 0x80:
-        size = (raw >> 1) ^ -(raw & 1)
-        position += 1
-    else:
-        size, position = read_varint(data, position)
-    next_position = position + size
-    if size >= 0 and next_position <= end:
-        return data[position:next_position], next_position
-    if size == -1:
-        return None, position
-    raise InvalidBatch(f"invalid field size {size} with {end - position} bytes remaining in the record")

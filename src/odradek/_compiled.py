@@ -34,6 +34,10 @@ MODULES = (
     "odradek.broker.api.produce.delayed",
     "odradek.broker.api.produce.handler",
     "odradek.broker.api.produce.transactions",
+    "odradek.broker.coordinator.group.offsets",
+    "odradek.broker.coordinator.group.records",
+    "odradek.broker.coordinator.group.shard",
+    "odradek.broker.coordinator.runtime.replay",
     "odradek.broker.network.connection",
     "odradek.broker.network.route",
     "odradek.broker.network.send_queue",
@@ -51,9 +55,9 @@ MODULES = (
     "odradek.protocol.records.batch",
     "odradek.protocol.records.compression",
     "odradek.protocol.records.errors",
-    "odradek.protocol.records.keys",
     "odradek.protocol.records.scan",
     "odradek.protocol.records.varint",
+    "odradek.protocol.records.view",
     "odradek.storage.compaction.batch_filter",
     "odradek.storage.compaction.batches",
     "odradek.storage.compaction.offset_map",
@@ -74,10 +78,11 @@ MODULES = (
     "odradek.storage.segment.log_file",
     "odradek.storage.segment.open_files",
     "odradek.storage.segment.region",
+    "odradek.storage.segment.scan",
     "odradek.storage.segment.segment",
     "odradek.storage.types",
 )
-"""The modules on the Produce and Fetch paths, and the inner loop of compaction."""
+"""The modules on the Produce and Fetch paths, and the inner loops of compaction, recovery and coordinator loading."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"

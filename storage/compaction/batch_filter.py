@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from typing import NamedTuple
 
-from odradek.protocol.records.batch import CONTROL_BIT, DELETE_HORIZON_BIT, MAGIC_V2, TRANSACTIONAL_BIT, BatchHeader
+from odradek.protocol.records.batch import CONTROL_BIT, DELETE_HORIZON_BIT, TRANSACTIONAL_BIT
 from odradek.protocol.records.control import ControlRecordType
 from odradek.storage.compaction.task import LastRecord
+from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.txn_index import AbortedTxn
 
 
@@ -34,13 +34,16 @@ class BatchRetention(Enum):
     """Aborted data, or a transaction marker past its delete horizon."""
 
 
-class BatchRetentionResult(NamedTuple):
-    """The retention decision for one batch."""
+class BatchRetentionResult:
+    """The retention decision for one batch. Not a NamedTuple, which compiled code creates much more slowly."""
 
-    retention: BatchRetention
-    retain_empty: bool  # keep the header even if all records are removed
-    needs_delete_horizon: bool  # the batch is a marker without a horizon, and its transaction has no data left
-    retain_tombstones: bool
+    def __init__(
+        self, retention: BatchRetention, retain_empty: bool, needs_delete_horizon: bool, retain_tombstones: bool
+    ) -> None:
+        self.retention = retention
+        self.retain_empty = retain_empty  # keep the header even if all records are removed
+        self.needs_delete_horizon = needs_delete_horizon  # a marker without one, whose transaction has no data left
+        self.retain_tombstones = retain_tombstones
 
 
 class CleanedTransactionMetadata:
@@ -65,37 +68,37 @@ class CleanedTransactionMetadata:
             AbortedTxn
         ] = []  # entries for the new transaction index; drained by the writer
 
-    def on_batch_read(self, header: BatchHeader) -> bool:
+    def on_batch_read(self, batch: BatchView) -> bool:
         """Track a data batch and return whether its transaction was aborted."""
         if self._next_aborted_index < len(self._aborted_txns):
-            self._consume_aborted_up_to(header.last_offset)
-        if header.magic < MAGIC_V2 or not header.attributes & TRANSACTIONAL_BIT:
+            self._consume_aborted_up_to(batch.last_offset)
+        if not batch.attributes & TRANSACTIONAL_BIT:
             return False
-        if header.producer_id in self._ongoing_aborted:
-            self._producers_with_aborted_data.add(header.producer_id)
+        if batch.producer_id in self._ongoing_aborted:
+            self._producers_with_aborted_data.add(batch.producer_id)
             return True
-        self._ongoing_committed.add(header.producer_id)
+        self._ongoing_committed.add(batch.producer_id)
         return False
 
-    def on_control_batch_read(self, header: BatchHeader, control_type: int | None) -> bool:
+    def on_control_batch_read(self, batch: BatchView, control_type: int | None) -> bool:
         """Track a control batch and return whether it can be discarded because its transaction has no data.
 
         `control_type` is None for an empty batch.
         """
-        self._consume_aborted_up_to(header.last_offset)
+        self._consume_aborted_up_to(batch.last_offset)
         if control_type is None:
             return True
         if control_type == ControlRecordType.ABORT:
-            aborted_txn = self._ongoing_aborted.pop(header.producer_id, None)
-            if aborted_txn is None or header.producer_id not in self._producers_with_aborted_data:
+            aborted_txn = self._ongoing_aborted.pop(batch.producer_id, None)
+            if aborted_txn is None or batch.producer_id not in self._producers_with_aborted_data:
                 return True
-            self._producers_with_aborted_data.remove(header.producer_id)
+            self._producers_with_aborted_data.remove(batch.producer_id)
             self.retained_aborted_txns.append(aborted_txn)
             return False
         if control_type == ControlRecordType.COMMIT:
-            if header.producer_id not in self._ongoing_committed:
+            if batch.producer_id not in self._ongoing_committed:
                 return True
-            self._ongoing_committed.remove(header.producer_id)
+            self._ongoing_committed.remove(batch.producer_id)
         return False
 
     def _consume_aborted_up_to(self, offset: int) -> None:
@@ -127,33 +130,33 @@ class BatchFilter:
         self._upper_bound_offset = upper_bound_offset
 
     def check_batch_retention(
-        self, header: BatchHeader, control_type: int | None, *, retain_legacy_tombstones: bool
+        self, batch: BatchView, control_type: int | None, *, retain_legacy_tombstones: bool
     ) -> BatchRetentionResult:
         """Decide how to treat the next batch. Must be called for every batch, in offset order."""
-        attributes = header.attributes
-        if header.magic < MAGIC_V2:
-            self._transactions.on_batch_read(header)
+        attributes = batch.attributes
+        if batch.is_legacy:
+            self._transactions.on_batch_read(batch)
             return BatchRetentionResult(BatchRetention.FILTER, False, False, retain_legacy_tombstones)
-        retain_empty = header.next_offset == self._upper_bound_offset or self._is_last_batch_of_producer(header)
+        retain_empty = batch.last_offset + 1 == self._upper_bound_offset or self._is_last_batch_of_producer(batch)
         has_horizon = attributes & DELETE_HORIZON_BIT != 0
-        is_expired = has_horizon and header.base_timestamp <= self._now_ms
+        is_expired = has_horizon and batch.header().base_timestamp <= self._now_ms
         if not attributes & CONTROL_BIT:
-            retention = BatchRetention.DROP_ALL if self._transactions.on_batch_read(header) else BatchRetention.FILTER
+            retention = BatchRetention.DROP_ALL if self._transactions.on_batch_read(batch) else BatchRetention.FILTER
             return BatchRetentionResult(retention, retain_empty, False, not is_expired)
-        is_discardable = self._transactions.on_control_batch_read(header, control_type)
+        is_discardable = self._transactions.on_control_batch_read(batch, control_type)
         retention = BatchRetention.DROP_ALL if is_discardable and is_expired else BatchRetention.KEEP_ALL
         return BatchRetentionResult(retention, retain_empty, is_discardable and not has_horizon, not is_expired)
 
-    def _is_last_batch_of_producer(self, header: BatchHeader) -> bool:
+    def _is_last_batch_of_producer(self, batch: BatchView) -> bool:
         """Return whether this batch is needed to rebuild an active producer's state.
 
         The last data batch carries the last sequence number. If there is none, a marker carries the epoch for fencing.
         """
-        if header.producer_id < 0:
+        if batch.producer_id < 0:
             return False
-        last_record = self._last_records.get(header.producer_id)
+        last_record = self._last_records.get(batch.producer_id)
         if last_record is None:
             return False
         if last_record.last_data_offset >= 0:
-            return header.last_offset == last_record.last_data_offset
-        return header.is_control and header.producer_epoch == last_record.producer_epoch
+            return batch.last_offset == last_record.last_data_offset
+        return batch.attributes & CONTROL_BIT != 0 and batch.header().producer_epoch == last_record.producer_epoch

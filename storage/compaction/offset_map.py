@@ -4,14 +4,21 @@ Each 24-byte slot holds the key's MD5 hash and an offset; equal hashes are treat
 of the hash select the slot. After a collision, bytes 1-4, 2-5 and so on select the next slots to try, which keeps
 lookups in a nearly full table at about ten probes. Once the hash is exhausted, probing is linear. The table is an
 anonymous memory mapping, so untouched pages use no memory.
+
+A bitmap of two bytes per slot records which offsets were replaced in the table. The cleaner drops those records without
+hashing their keys a second time, and a batch that has no other records without decompressing it.
 """
 
 from __future__ import annotations
 
 import mmap
-from collections.abc import Sequence
-from struct import Struct
-from typing import Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from odradek.protocol.records.view import read_int32, read_int64
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 try:
     # CPython's built-in MD5 has a quarter to a half of the setup cost of the OpenSSL version in hashlib.
@@ -22,83 +29,77 @@ except ImportError:  # this interpreter was built without the _md5 module
 SLOT_BYTES: Final = 24
 NOT_FOUND: Final = -1
 
-_SLOT: Final = Struct("16sq")
-_PROBE: Final = Struct(">I")
-_EMPTY_HASH: Final = bytes(16)
+_SLOT_WORDS: Final = 3  # the two halves of the hash, both 0 in an empty slot, and the offset
 _HASH_PROBES: Final = 13  # number of overlapping four-byte slices in a sixteen-byte hash
-
-_read_slot: Final = _SLOT.unpack_from
-_write_slot: Final = _SLOT.pack_into
-_read_probe: Final = _PROBE.unpack_from
 
 
 class OffsetMap:
-    """Maps keys to offsets. `latest_offset` is the highest offset that the map covers, initially -1."""
+    """Maps keys to offsets. `latest_offset` is the highest offset that the map covers, initially -1.
 
-    __slots__ = ("_table", "entry_count", "latest_offset", "slot_count")
+    Args:
+        memory_bytes: Size of the hash table.
+        first_offset: First offset that the bitmap covers.
+    """
 
-    def __init__(self, memory_bytes: int) -> None:
+    def __init__(self, memory_bytes: int, first_offset: int = 0) -> None:
         self.slot_count = memory_bytes // SLOT_BYTES
         assert self.slot_count > 0, memory_bytes
-        self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES)
+        self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES, mmap.MAP_PRIVATE)
+        with suppress(KeyError, OSError):  # only Linux has huge pages, which avoid a TLB miss per lookup
+            self._table.madvise(vars(mmap)["MADV_HUGEPAGE"])
+        self._words = memoryview(self._table).cast("q")
+        # Eight bits per item. Compiled code indexes a list several times faster than a bytearray.
+        self._replaced = [0] * (self.slot_count // 4 + 1)
+        self._bitmap_start, self._bitmap_end = first_offset, first_offset + 8 * len(self._replaced)
         self.entry_count = 0
-        self.latest_offset = NOT_FOUND  # advanced by put_until_full; the caller advances it past skipped batches
+        self.latest_offset = NOT_FOUND  # advanced by put; the caller advances it past skipped batches
 
-    def put_until_full(self, keys: Sequence[tuple[int, bytes]], max_entries: int) -> bool:
-        """Insert (offset, key) pairs in order until the map holds `max_entries`, which must not exceed `slot_count`.
-
-        Returns:
-            True if the map became full before all pairs were inserted.
-        """
-        table, slot_count = self._table, self.slot_count
-        entry_count, latest_offset = self.entry_count, self.latest_offset
-        try:
-            for offset, key in keys:
-                if entry_count >= max_entries:
-                    return True
-                digest = md5(key, usedforsecurity=False).digest()
-                hash_prefix: int = _read_probe(digest)[0]
-                position = hash_prefix % slot_count * SLOT_BYTES
-                slot_hash = _read_slot(table, position)[0]
-                if slot_hash != digest:
-                    if slot_hash != _EMPTY_HASH:
-                        position, slot_hash = self._probe(digest)
-                    if slot_hash != digest:
-                        assert slot_hash == _EMPTY_HASH, "the offset map is full"
-                        entry_count += 1
-                _write_slot(table, position, digest, offset)
-                latest_offset = offset
-        finally:
-            self.entry_count, self.latest_offset = entry_count, latest_offset
-        return False
+    def put(self, key: bytes, offset: int) -> None:
+        """Set the latest offset of a key. The table must have a free slot if the key is new."""
+        digest: bytes = md5(key, usedforsecurity=False).digest()
+        index, previous = self._find(digest)
+        if previous == NOT_FOUND:
+            assert self.entry_count < self.slot_count, "the offset map is full"
+            self._words[index], self._words[index + 1] = read_int64(digest, 0), read_int64(digest, 8)
+            self.entry_count += 1
+        elif self._bitmap_start <= previous < self._bitmap_end:
+            bit: i64 = previous - self._bitmap_start
+            self._replaced[bit >> 3] |= 1 << (bit & 7)
+        self._words[index + 2] = self.latest_offset = offset
 
     def get(self, key: bytes) -> int:
         """Return the latest offset of a key, or -1 if it is not in the map."""
-        digest = md5(key, usedforsecurity=False).digest()
-        hash_prefix: int = _read_probe(digest)[0]
-        slot_hash, offset = _read_slot(self._table, hash_prefix % self.slot_count * SLOT_BYTES)
-        if slot_hash == digest:
-            result: int = offset
-            return result
-        if slot_hash == _EMPTY_HASH:
-            return NOT_FOUND
-        position, slot_hash = self._probe(digest)
-        return _read_slot(self._table, position)[1] if slot_hash == digest else NOT_FOUND
+        return self._find(md5(key, usedforsecurity=False).digest())[1]
 
-    def _probe(self, digest: bytes) -> tuple[int, bytes]:
-        """Return the (position, stored hash) of the matching slot or the first empty one.
+    def is_replaced(self, first_offset: int, last_offset: int) -> bool:
+        """Return True if `put` replaced every offset in an inclusive range, or False if that is not known."""
+        if not self._bitmap_start <= first_offset <= last_offset < self._bitmap_end:
+            return False
+        bit: i64 = first_offset - self._bitmap_start
+        last_bit: i64 = last_offset - self._bitmap_start
+        while bit <= last_bit and self._replaced[bit >> 3] & 1 << (bit & 7):
+            bit += 1
+        return bit > last_bit
 
-        If the table is full and has no match, return the last slot probed.
-        """
-        slot, slot_hash = 0, _EMPTY_HASH
+    def disable_bitmap(self) -> None:
+        """Make `is_replaced` always return False, because an offset may not identify a single record."""
+        self._bitmap_end = self._bitmap_start
+
+    def _find(self, digest: bytes) -> tuple[int, int]:
+        """Return the word index and offset of the matching slot, or the index of the first empty slot and -1."""
+        words, high, low = self._words, read_int64(digest, 0), read_int64(digest, 8)
+        slot: i64 = 0
         for attempt in range(_HASH_PROBES + self.slot_count):
-            slot = _read_probe(digest, attempt)[0] if attempt < _HASH_PROBES else slot + 1
-            slot %= self.slot_count
-            slot_hash = _read_slot(self._table, slot * SLOT_BYTES)[0]
-            if slot_hash in (digest, _EMPTY_HASH):
-                break
-        return slot * SLOT_BYTES, slot_hash
+            slot = (read_int32(digest, attempt) if attempt < _HASH_PROBES else slot + 1) % self.slot_count
+            index = slot * _SLOT_WORDS
+            slot_high: i64 = words[index]
+            if slot_high == high and low == words[index + 1]:
+                return index, words[index + 2]
+            if slot_high == 0 and words[index + 1] == 0:
+                return index, NOT_FOUND
+        return NOT_FOUND, NOT_FOUND
 
     def close(self) -> None:
         """Release the table's memory."""
+        self._words.release()
         self._table.close()

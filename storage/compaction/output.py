@@ -13,6 +13,7 @@ from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.compaction.task import CleanedSegment, CleaningTask
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
     INDEX_SUFFIX,
@@ -97,9 +98,10 @@ class CleanedSegmentWriter:
         """
         return max(self.next_offset, self.base_offset + 1, last_offset - MAX_RELATIVE_OFFSET)
 
-    def append_unchanged(self, buffer: bytes, start: int, end: int, *, last_offset: int, max_timestamp: int) -> None:
-        """Append the batch `buffer[start:end]` unchanged."""
-        self._update_indexes(end - start, last_offset, max_timestamp)
+    def append_unchanged(self, batch: BatchView) -> None:
+        """Append a source batch unchanged."""
+        self._update_indexes(batch.size, batch.last_offset, batch.max_timestamp)
+        buffer, start, end = batch.buffer, batch.start, batch.start + batch.size
         if buffer is self._read_buffer and start == self._copy_end:
             self._copy_end = end
             return
@@ -109,12 +111,12 @@ class CleanedSegmentWriter:
             self._queue_copy_range()
         self._read_buffer, self._copy_start, self._copy_end = buffer, start, end
 
-    def append_rebuilt(self, batch: bytes | bytearray, *, last_offset: int, max_timestamp: int) -> None:
-        """Append a batch that compaction has rebuilt."""
-        self._update_indexes(len(batch), last_offset, max_timestamp)
+    def append_rebuilt(self, batch: BatchView) -> None:
+        """Append a batch that compaction has rebuilt and that fills its buffer."""
+        self._update_indexes(batch.size, batch.last_offset, batch.max_timestamp)
         self._queue_copy_range()
-        self._pending.append(batch)
-        self._pending_bytes += len(batch)
+        self._pending.append(batch.buffer)
+        self._pending_bytes += batch.size
         if len(self._pending) >= _MAX_PENDING_BUFFERS or self._pending_bytes >= _MAX_PENDING_BYTES:
             self._write_pending()
 

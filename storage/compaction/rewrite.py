@@ -20,15 +20,10 @@ from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
     DELETE_HORIZON_BIT,
-    HEADER_SIZE,
-    MAGIC_V2,
-    BatchHeader,
 )
-from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import parse_control_type
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.records.keys import HAS_VALUE, KEY, OFFSET_DELTA, KeyedRecord, scan_record_keys
-from odradek.protocol.records.scan import max_record_body_size
+from odradek.protocol.records.view import RecordView
 from odradek.storage.compaction.batch_filter import (
     BatchFilter,
     BatchRetention,
@@ -53,7 +48,7 @@ from odradek.storage.env.clock import Clock
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex, UncleanableLog
 from odradek.storage.segment.indexes import OffsetIndex
-from odradek.storage.segment.log_file import parse_header_any_magic
+from odradek.storage.segment.log_file import BatchView, parse_header_any_magic
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
@@ -124,7 +119,9 @@ class _Cleaner:
         # There is at most one key per dirty offset, so the map never needs more slots than this.
         max_needed_slots = int(dirty_offset_count * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
         self._dedupe_buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
-        self._offset_map = OffsetMap(SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots))
+        self._offset_map = OffsetMap(
+            SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots), task.first_dirty_offset
+        )
         # Statistics, updated while building the offset map and while copying the segments.
         self._map_bytes_read = 0
         self._copy_bytes_read = 0
@@ -237,38 +234,41 @@ class _Cleaner:
         """Add a segment's keys to the offset map; return True if the map filled up first."""
         offset_map, start_offset = self._offset_map, self._task.first_dirty_offset
         with closing(self._open(source, self._on_map_bytes_read)) as reader:
-            for buffer, batch_start, batch_end, header in reader.batches(position):
-                last_offset = header.last_offset
-                if header.magic >= MAGIC_V2 and header.attributes & CONTROL_BIT:
-                    transactions.on_control_batch_read(
-                        header, self._control_type(header, buffer, batch_start, batch_end)
-                    )
-                elif not transactions.on_batch_read(header) and last_offset >= start_offset:
-                    keys = self._read_keys(header, buffer, batch_start, batch_end, start_offset)
-                    if offset_map.put_until_full(keys, max_entries):
-                        return True
-                if last_offset >= start_offset:
-                    offset_map.latest_offset = last_offset
+            for batch in reader.batches(position):
+                if not offset_map.latest_offset < batch.base_offset <= batch.last_offset:
+                    offset_map.disable_bitmap()
+                if batch.attributes & CONTROL_BIT:
+                    transactions.on_control_batch_read(batch, self._control_type(batch))
+                elif (
+                    not transactions.on_batch_read(batch)
+                    and batch.last_offset >= start_offset
+                    and not self._try_put_batch(batch, max_entries)
+                ):
+                    return True
+                if batch.last_offset >= start_offset:
+                    offset_map.latest_offset = batch.last_offset
         return False
 
-    def _read_keys(
-        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int, start_offset: int
-    ) -> list[tuple[int, bytes]]:
-        """Return the (offset, key) of each keyed record at or after `start_offset`."""
-        if header.magic < MAGIC_V2:
-            return [
-                (offset, key)
-                for offset, key in read_legacy_keys(buffer[batch_start:batch_end])
-                if key is not None and offset >= start_offset
-            ]
-        base_offset = header.base_offset
-        records = self._parse_records(header, buffer, batch_start, batch_end)[1]
-        min_offset_delta = start_offset - base_offset
-        return [
-            (base_offset + record[OFFSET_DELTA], record[KEY])
-            for record in records
-            if record[KEY] is not None and record[OFFSET_DELTA] >= min_offset_delta
-        ]
+    def _try_put_batch(self, batch: BatchView, max_entries: int) -> bool:
+        """Add a batch's dirty keys to the offset map; return False if the map filled up first."""
+        if batch.is_legacy:
+            self._offset_map.disable_bitmap()  # the header has no first offset to check the records against
+            return all(self._try_put(key, offset, max_entries) for offset, key in read_legacy_keys(bytes(batch.data())))
+        records, previous_delta = self._read_records(batch), -1
+        for record in records:
+            if not previous_delta < record.offset_delta <= batch.last_offset - batch.base_offset:
+                self._offset_map.disable_bitmap()
+            previous_delta = record.offset_delta
+        return all(
+            self._try_put(record.key(), batch.base_offset + record.offset_delta, max_entries) for record in records
+        )
+
+    def _try_put(self, key: bytes | None, offset: int, max_entries: int) -> bool:
+        if key is not None and offset >= self._task.first_dirty_offset:
+            if self._offset_map.entry_count >= max_entries:
+                return False
+            self._offset_map.put(key, offset)
+        return True
 
     def _on_map_bytes_read(self, size: int) -> None:
         self._map_bytes_read += size
@@ -338,93 +338,81 @@ class _Cleaner:
         retain_legacy_tombstones: bool,
     ) -> None:
         with closing(self._open(source, self._on_copy_bytes_read)) as reader:
-            for buffer, batch_start, batch_end, header in reader.batches():
-                is_control = header.magic >= MAGIC_V2 and header.attributes & CONTROL_BIT
-                control_type = self._control_type(header, buffer, batch_start, batch_end) if is_control else None
+            for batch in reader.batches():
                 decision = batch_filter.check_batch_retention(
-                    header, control_type, retain_legacy_tombstones=retain_legacy_tombstones
+                    batch, self._control_type(batch), retain_legacy_tombstones=retain_legacy_tombstones
                 )
-                self._clean_batch(header, buffer, batch_start, batch_end, decision, writers)
+                self._clean_batch(batch, decision, writers)
                 if transactions.retained_aborted_txns:
                     for txn in transactions.retained_aborted_txns:
                         writers[-1].append_aborted_txn(txn)
                     transactions.retained_aborted_txns.clear()
 
     def _clean_batch(
-        self,
-        header: BatchHeader,
-        buffer: bytes,
-        batch_start: int,
-        batch_end: int,
-        decision: BatchRetentionResult,
-        writers: list[CleanedSegmentWriter],
+        self, batch: BatchView, decision: BatchRetentionResult, writers: list[CleanedSegmentWriter]
     ) -> None:
         """Filter one batch and write the retained part."""
-        record_count = header.record_count
+        record_count = batch.record_count
         filtered: bytes | bytearray | None
-        if decision.retention is BatchRetention.DROP_ALL or not header.record_count:
+        if decision.retention is BatchRetention.DROP_ALL or not batch.record_count:
             filtered = None
-        elif header.magic < MAGIC_V2:
+        elif batch.is_legacy:
             filtered, record_count, retained_count = filter_legacy(
-                buffer[batch_start:batch_end],
+                bytes(batch.data()),
                 self._is_latest_for_key,
                 retain_tombstones=decision.retain_tombstones,
                 compression_levels=self._compression_levels,
             )
             self._records_written += retained_count
         else:
-            filtered = self._filter_v2_batch(header, buffer, batch_start, batch_end, decision)
+            filtered = self._filter_v2_batch(batch, decision)
         self._records_read += record_count
         if filtered is None:
             if not decision.retain_empty:
                 return
-            filtered = build_empty_batch(header)
+            filtered = build_empty_batch(batch.header())
         writer = writers[-1]
-        size = batch_end - batch_start if filtered is UNCHANGED else len(filtered)
-        if not writer.can_append(size, header.last_offset):
-            writer = CleanedSegmentWriter(self._fs, self._task, writer.next_base_offset(header.last_offset))
+        size = batch.size if filtered is UNCHANGED else len(filtered)
+        if not writer.can_append(size, batch.last_offset):
+            writer = CleanedSegmentWriter(self._fs, self._task, writer.next_base_offset(batch.last_offset))
             writers.append(writer)
         if filtered is UNCHANGED:
-            writer.append_unchanged(
-                buffer, batch_start, batch_end, last_offset=header.last_offset, max_timestamp=header.max_timestamp
-            )
+            writer.append_unchanged(batch)
         else:
-            new_header = parse_header_any_magic(filtered, 0)
-            writer.append_rebuilt(filtered, last_offset=new_header.last_offset, max_timestamp=new_header.max_timestamp)
+            writer.append_rebuilt(BatchView(bytes(filtered)))
         self._bytes_written += size
 
-    def _filter_v2_batch(
-        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int, decision: BatchRetentionResult
-    ) -> bytes | bytearray | None:
+    def _filter_v2_batch(self, batch: BatchView, decision: BatchRetentionResult) -> bytes | bytearray | None:
         """Filter a v2 batch; return UNCHANGED, a rebuilt batch, or None if no record is retained."""
-        records_buffer, records = self._parse_records(header, buffer, batch_start, batch_end)
-        retained: list[KeyedRecord] = []
-        if decision.retention is BatchRetention.KEEP_ALL:
-            retained = records
-        else:
-            offset_map, base_offset = self._offset_map, header.base_offset
-            latest_offset, retain_tombstones = offset_map.latest_offset, decision.retain_tombstones
+        offset_map = self._offset_map
+        # Record offsets were checked only in the batches that the offset map covers.
+        is_mapped = self._task.first_dirty_offset <= batch.last_offset <= offset_map.latest_offset
+        if is_mapped and offset_map.is_replaced(batch.base_offset, batch.last_offset):
+            return None
+        retained = records = self._read_records(batch)
+        if decision.retention is BatchRetention.FILTER:
+            retained = []
             for record in records:
-                offset, key = base_offset + record[OFFSET_DELTA], record[KEY]
-                if offset > latest_offset:
-                    retained.append(record)
-                elif key is None:
-                    self._keyless_records += 1
-                elif offset >= offset_map.get(key) and (record[HAS_VALUE] or retain_tombstones):
+                offset = batch.base_offset + record.offset_delta
+                if is_mapped and offset_map.is_replaced(offset, offset):
+                    continue
+                if offset > offset_map.latest_offset or (
+                    self._is_latest_for_key(record.key(), offset)
+                    and (decision.retain_tombstones or not record.is_tombstone)
+                ):
                     retained.append(record)
         if not retained:
             return None
         self._records_written += len(retained)
-        has_horizon = header.attributes & DELETE_HORIZON_BIT
+        has_horizon = batch.attributes & DELETE_HORIZON_BIT
         needs_horizon = not has_horizon and (
-            decision.needs_delete_horizon or not all([record[HAS_VALUE] for record in retained])
+            decision.needs_delete_horizon or any(record.is_tombstone for record in retained)
         )
         if len(retained) == len(records) and not needs_horizon:
             return UNCHANGED
-        codec = header.attributes & CODEC_MASK
+        codec = batch.attributes & CODEC_MASK
         return rebuild_batch(
-            header,
-            records_buffer,
+            batch.header(),
             retained,
             new_horizon_ms=self._task.now_ms + self._task.delete_retention_ms if needs_horizon else None,
             compression_level=self._compression_levels.get(codec),
@@ -444,27 +432,17 @@ class _Cleaner:
 
     # --- records ---
 
-    def _parse_records(
-        self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int
-    ) -> tuple[bytes, list[KeyedRecord]]:
-        """Return the buffer with the uncompressed records, and the records as positions in that buffer."""
-        codec = header.attributes & CODEC_MASK
-        if not codec:
-            return buffer, scan_record_keys(buffer, header.record_count, batch_start + HEADER_SIZE, batch_end)
-        records_buffer = bytes(
-            decompress(codec, memoryview(buffer)[batch_start + HEADER_SIZE : batch_end], max_size=INT_MAX)
-        )
-        records = scan_record_keys(records_buffer, header.record_count, 0, len(records_buffer))
-        limit = self._task.max_decompressed_message_bytes
-        if limit < NO_DECOMPRESSED_LIMIT and len(records_buffer) > limit:
-            largest_record_bytes = max_record_body_size(records_buffer, header.record_count)
+    def _read_records(self, batch: BatchView) -> list[RecordView]:
+        records, limit = batch.records(INT_MAX), self._task.max_decompressed_message_bytes
+        if batch.attributes & CODEC_MASK and limit < NO_DECOMPRESSED_LIMIT:
+            largest_record_bytes = max([record.body_size for record in records], default=0)
             if largest_record_bytes > limit:
                 raise UncleanableLog(
                     f"a compressed record of {largest_record_bytes} bytes exceeds the configured limit of {limit}"
                 )
-        return records_buffer, records
+        return records
 
-    def _control_type(self, header: BatchHeader, buffer: bytes, batch_start: int, batch_end: int) -> int | None:
-        if not header.record_count:
+    def _control_type(self, batch: BatchView) -> int | None:
+        if not batch.attributes & CONTROL_BIT or not batch.record_count:
             return None
-        return parse_control_type(self._parse_records(header, buffer, batch_start, batch_end)[1][0][KEY])
+        return parse_control_type(self._read_records(batch)[0].key())

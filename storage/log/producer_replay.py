@@ -104,9 +104,9 @@ def _replay_segment(state: LogState, segment: LogSegment, from_offset: int, end_
         position = segment.locate(from_offset)
         if position is None:
             return
-        for _, header, batch in segment.log.batches(position):
-            if header.base_offset >= end_offset:
+        for batch in segment.log.batches(position):
+            if batch.base_offset >= end_offset:
                 return
-            replay_batch(state.producers, header, batch)
+            replay_batch(state.producers, batch.header(), batch.data())
     except CorruptBatch as error:
         raise CorruptRecord(f"cannot replay {segment.log.path}: {error}") from error

@@ -14,24 +14,28 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from struct import Struct
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, final
 from zlib import crc32
 
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CRC_DATA_START,
+    CRC_OFFSET,
     HEADER,
     HEADER_SIZE,
     LOG_APPEND_TIME_BIT,
     LOG_OVERHEAD,
+    MAGIC_OFFSET,
     MAGIC_V2,
     MIN_BATCH_LENGTH,
     MIN_LEGACY_LENGTH,
     BatchHeader,
     header_from_fields,
 )
+from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
+from odradek.protocol.records.view import RecordView, read_int32, read_int64, view_records
 from odradek.storage.env.fs import Buffer, DirectFile, File, FileSystem
 from odradek.storage.errors import DISK_FAILURE_ERRNOS
 from odradek.storage.segment.direct_io import DirectAppender, DirectWrite, try_reserve
@@ -39,8 +43,13 @@ from odradek.storage.segment.open_files import OpenSegmentHandle
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
 from odradek.storage.types import BATCHES_TO_RETAIN
 
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
 HEADER_WINDOW_BYTES: Final = 8192  # two index intervals, so a scan from an index entry usually needs one read
 BATCH_WINDOW_BYTES: Final = 1 << 20  # recovery and replay read whole batches
+_ANY_BATCH_BYTES: Final = 1 << 32
+_CRC_COPY_BYTES: Final = 8192  # below this size, copying a batch costs less than creating a memoryview
 
 logger: Final = logging.getLogger(__name__)
 
@@ -395,60 +404,45 @@ class LogFile:
         Raises:
             CorruptBatch: A header is truncated or invalid, or the file is shorter than its logical size.
         """
-        end = self.size
-        while position < end:
-            window = self.read(position, HEADER_WINDOW_BYTES)
-            window_pos = 0
-            while window_pos < len(window):
-                if len(window) - window_pos < HEADER_SIZE and position + len(window) < end:
-                    break  # possibly a partial header; the next window starts with it
-                header = parse_header_any_magic(window, window_pos)
-                batch_end = position + window_pos + header.batch_length + LOG_OVERHEAD
-                if batch_end > end:
-                    return
-                yield position + window_pos, header
-                window_pos += header.batch_length + LOG_OVERHEAD
-            if not window_pos:
-                raise CorruptBatch(f"{self.path} is shorter than its expected size of {end} bytes")
-            position += window_pos
+        for batch in self.batches(position, window_bytes=HEADER_WINDOW_BYTES, max_buffered_bytes=0):
+            yield batch.position, batch.header()
 
-    def batches(self, position: int = 0, *, window_bytes: int = BATCH_WINDOW_BYTES) -> Iterator[ScannedBatch]:
-        """Yield (position, header, bytes) for each batch. Blocks on disk I/O.
-
-        A last batch whose body is truncated is skipped. The yielded memory views stay valid as long as they are
-        referenced.
+    def batches(
+        self, position: int = 0, *, window_bytes: int = BATCH_WINDOW_BYTES, max_buffered_bytes: int = _ANY_BATCH_BYTES
+    ) -> Iterator[BatchView]:
+        """Yield each batch without checking its CRC, except a last one whose body is truncated. Blocks on disk I/O.
 
         Args:
             position: Batch boundary to start from.
             window_bytes: Read size; exceeded for a larger batch.
+            max_buffered_bytes: For a batch above this size, only the header is guaranteed to be in the view's buffer.
 
         Raises:
             CorruptBatch: A header is truncated or invalid, or the file is shorter than its logical size.
         """
-        end = self.size
-        needed_bytes = window_bytes
+        end, window, start = self.size, b"", 0
         while position < end:
-            requested_bytes = min(max(needed_bytes, window_bytes), end - position)
-            window = memoryview(self.read(position, requested_bytes))
-            needed_bytes = window_bytes
-            window_pos, window_end = 0, len(window)
-            while window_pos < window_end:
-                if window_end - window_pos < HEADER_SIZE and position + window_end < end:
-                    break
-                header = parse_header_any_magic(window, window_pos)
-                batch_end = window_pos + header.batch_length + LOG_OVERHEAD
-                if batch_end > window_end:
-                    if position + batch_end > end:
-                        return
-                    needed_bytes = batch_end - window_pos
-                    break
-                yield position + window_pos, header, window[window_pos:batch_end]
-                window_pos = batch_end
-            if window_pos == 0 and window_end < requested_bytes:
-                raise CorruptBatch(f"{self.path} is shorter than its expected size of {end} bytes")
-            if window_pos == 0 and needed_bytes <= window_end:
+            header_size = min(HEADER_SIZE, end - position)
+            if start + header_size > len(window):
+                window, start = self._read_at_least(header_size, position, window_bytes), 0
+            batch = BatchView(window, start, position)
+            size = batch.size
+            if position + size > end:
                 return
-            position += window_pos
+            if start + size > len(window) and size <= max_buffered_bytes:
+                # Large batches are read one at a time, because a partial batch at the end of a window is read twice.
+                read_size = size + HEADER_SIZE if size > window_bytes // 8 else window_bytes
+                window, start = self._read_at_least(size, position, read_size), 0
+                batch = BatchView(window, start, position)
+            yield batch
+            start += size
+            position += size
+
+    def _read_at_least(self, min_size: int, position: int, size: int) -> bytes:
+        data = self.read(position, max(min_size, size))
+        if len(data) < min_size:
+            raise CorruptBatch(f"{self.path} is shorter than its expected size of {self.size} bytes")
+        return data
 
     def truncate(self, size: int) -> None:
         """Truncate the file and its logical size to `size` bytes.
@@ -493,7 +487,94 @@ class LogFile:
         )
 
 
-ScannedBatch = tuple[int, BatchHeader, memoryview]
+@final
+class BatchView:
+    """A batch of any message format in a read buffer. When compiled, it is much cheaper to create than a BatchHeader.
+
+    The attributes are not native integers, so that arithmetic on corrupt values cannot wrap around.
+
+    Args:
+        buffer: Data that contains at least the header. All methods but `header` need the whole batch.
+        start: Position of the batch in `buffer`.
+        position: Position of the batch in its file.
+
+    Raises:
+        CorruptBatch: The header is incomplete, or its length or magic is invalid.
+    """
+
+    def __init__(self, buffer: bytes, start: i64 = 0, position: int = 0) -> None:
+        self.buffer = buffer
+        self.start: int = start
+        self.position = position
+        length = read_int32(buffer, start + 8) if start + HEADER_SIZE <= len(buffer) else 0
+        if length >= MIN_BATCH_LENGTH and buffer[start + MAGIC_OFFSET] == MAGIC_V2:
+            self.is_legacy = False
+            self.size: int = length + LOG_OVERHEAD
+            self.base_offset: int = read_int64(buffer, start)
+            self.leader_epoch: int = read_int32(buffer, start + 12)
+            self.attributes = buffer[start + 22]  # the high byte is unused
+            self.last_offset = self.base_offset + int(read_int32(buffer, start + 23))
+            self.max_timestamp: int = read_int64(buffer, start + 35)
+            self.producer_id: int = read_int64(buffer, start + 43)
+            self.record_count: int = read_int32(buffer, start + 57)
+        else:
+            header = parse_header_any_magic(buffer, start)
+            self.is_legacy = True
+            self.size, self.attributes, self.max_timestamp = header.size_bytes, header.attributes, header.max_timestamp
+            self.base_offset = self.last_offset = header.last_offset
+            self.leader_epoch = self.producer_id = -1
+            self.record_count = 1
+
+    def header(self) -> BatchHeader:
+        """Parse the complete header."""
+        return parse_header_any_magic(self.buffer, self.start)
+
+    def data(self) -> memoryview:
+        """Return the encoded batch without copying it."""
+        return memoryview(self.buffer)[self.start : self.start + self.size]
+
+    def has_valid_crc(self) -> bool:
+        """Return whether the CRC matches."""
+        if self.is_legacy:
+            return has_valid_crc(self.header(), self.data())
+        start, end = self.start + CRC_DATA_START, self.start + self.size
+        crc = crc32c(self.buffer[start:end] if self.size <= _CRC_COPY_BYTES else memoryview(self.buffer)[start:end])
+        return crc == read_int32(self.buffer, self.start + CRC_OFFSET) & 0xFFFFFFFF
+
+    def records(self, max_size: int) -> list[RecordView]:
+        """Locate the records of a v2 batch, decompressing them if necessary.
+
+        Args:
+            max_size: Limit on the decompressed size, in bytes.
+
+        Raises:
+            RecordsError: The batch has another format, is malformed or exceeds `max_size`.
+        """
+        if self.is_legacy:
+            raise CorruptBatch(f"magic {self.header().magic} is not 2")
+        codec, start, end = self.attributes & CODEC_MASK, self.start + HEADER_SIZE, self.start + self.size
+        if not codec:
+            return view_records(self.buffer, self.record_count, start, end)
+        data = decompress(codec, self.buffer[start:end], max_size=max_size)
+        return view_records(data, self.record_count, 0, len(data))
+
+
+def find_last_batch(data: bytes) -> BatchView | None:
+    """Return the last complete batch in the result of a log read, or None if there is none.
+
+    Args:
+        data: Consecutive v2 batches, of which the last may be truncated.
+
+    Raises:
+        CorruptBatch: A header is invalid.
+    """
+    last, start = None, 0
+    while start + HEADER_SIZE <= len(data):
+        batch = BatchView(data, start)
+        start += batch.size
+        if start <= len(data):
+            last = batch
+    return last
 
 
 class ProducerBatchFilter:

@@ -14,36 +14,37 @@ from __future__ import annotations
 
 from functools import lru_cache
 from struct import Struct
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
+from odradek.protocol.records.view import read_int32, read_int64
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
 
-LEGACY_OFFSET_TYPE = 0
-OFFSET_TYPE = 1
-GROUP_TYPE = 2
+LEGACY_OFFSET_TYPE: Final = 0
+OFFSET_TYPE: Final = 1
+GROUP_TYPE: Final = 2
 
-OFFSET_VALUE_VERSION = 4
-OFFSET_VALUE_VERSION_WITH_EXPIRY = 1
-GROUP_VALUE_VERSION = 3
+OFFSET_VALUE_VERSION: Final = 4
+OFFSET_VALUE_VERSION_WITH_EXPIRY: Final = 1
+GROUP_VALUE_VERSION: Final = 3
 
-NO_TIMESTAMP = -1
-NO_LEADER_EPOCH = -1
-NO_RECORD_OFFSET = -1
+NO_TIMESTAMP: Final = -1
+NO_LEADER_EPOCH: Final = -1
+NO_RECORD_OFFSET: Final = -1
 
-_new_tuple = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
+_new_tuple: Final = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
 
-_OFFSET_VALUE_PREFIX = Struct(">hqi")
-_OFFSET_VALUE_WITHOUT_METADATA = Struct(">hqibq")
-_LONG = Struct(">q")
-_INT = Struct(">i")
-_NO_TAGS = b"\x00"
-_TOPIC_ID_TAG = b"\x01\x00\x10"
+_OFFSET_VALUE_PREFIX: Final = Struct(">hqi")
+_OFFSET_VALUE_WITHOUT_METADATA: Final = Struct(">hqibq")
+_LONG: Final = Struct(">q")
+_INT: Final = Struct(">i")
+_NO_TAGS: Final = b"\x00"
+_TOPIC_ID_TAG: Final = b"\x01\x00\x10"
 """Tagged field header: one field, tag 0, 16 bytes."""
 
 
@@ -133,27 +134,41 @@ def parse_type_or_version(data: bytes) -> int:
     """
     if len(data) < VERSION_SIZE:
         raise ProtocolError(f"record key or value of {len(data)} bytes is too short to contain a type or version")
-    return int.from_bytes(data[:VERSION_SIZE], "big", signed=True)
+    return ((data[0] ^ 0x80) << 8 | data[1]) - 0x8000
 
 
 def parse_offset_key(key: bytes) -> OffsetKey:
     """Decode an offset commit key, raising ProtocolError if it is malformed."""
-    parsed = decode(OffsetCommitKey, 0, key, VERSION_SIZE)
-    return OffsetKey(parsed.group, parsed.topic, parsed.partition)
+    try:
+        group_id, position = _read_string(key, VERSION_SIZE)
+        topic, position = _read_string(key, position)
+        return _new_tuple(OffsetKey, (group_id, topic, read_int32(key, position)))
+    except (IndexError, UnicodeDecodeError) as error:
+        raise ProtocolError(f"malformed OffsetCommitKey: {error}") from error
+
+
+def _read_string(data: bytes, position: int) -> tuple[str, int]:
+    """Read a string with an int16 length. If it is truncated, the returned position is beyond the data."""
+    if data[position] >= 0x80:
+        raise ProtocolError("string has a negative length")
+    end = position + 2 + (data[position] << 8 | data[position + 1])
+    return data[position + 2 : end].decode(), end
 
 
 def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
-    parsed = decode(OffsetCommitValue, parse_type_or_version(value), value, VERSION_SIZE)
-    return CommittedOffset(
-        offset=parsed.offset,
-        leader_epoch=parsed.leader_epoch,
-        metadata=parsed.metadata,
-        commit_timestamp_ms=parsed.commit_timestamp,
-        expire_timestamp_ms=parsed.expire_timestamp,
-        topic_id=parsed.topic_id,
-        record_offset=record_offset,
-    )
+    version = parse_type_or_version(value)
+    # Nearly all values have the layout of _OFFSET_VALUE_WITHOUT_METADATA, which needs no generic decoding.
+    has_topic_id = len(value) == 42 and value[23:26] == _TOPIC_ID_TAG
+    if version == OFFSET_VALUE_VERSION and (has_topic_id or value[23:] == _NO_TAGS) and value[14] == 1:
+        offset, leader_epoch, timestamp_ms = read_int64(value, 2), read_int32(value, 10), read_int64(value, 15)
+        metadata, expiry_ms, topic_id = "", NO_TIMESTAMP, value[26:] if has_topic_id else ZERO_UUID
+    else:
+        parsed = decode(OffsetCommitValue, version, value, VERSION_SIZE)
+        offset, leader_epoch, timestamp_ms = parsed.offset, parsed.leader_epoch, parsed.commit_timestamp
+        metadata, expiry_ms, topic_id = parsed.metadata, parsed.expire_timestamp, parsed.topic_id
+    fields = (offset, leader_epoch, metadata, timestamp_ms, expiry_ms, topic_id, record_offset)
+    return _new_tuple(CommittedOffset, fields)
 
 
 def parse_group_key(key: bytes) -> str:

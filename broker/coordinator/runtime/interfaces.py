@@ -45,8 +45,8 @@ class CoordinatorLog(Protocol):
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
         """Append a transaction marker, wait until the high watermark passes it, and return the offset after it."""
 
-    def scan(self, partition: int) -> AsyncIterator[memoryview]:
-        """Iterate over the stored batches, one at a time, from the log start."""
+    def scan(self, partition: int) -> AsyncIterator[bytes]:
+        """Iterate over the log from its start, in chunks of one or more complete batches."""
 
     def leader_epoch(self, partition: int) -> int:
         """Return the partition's current leader epoch."""

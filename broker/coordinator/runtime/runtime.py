@@ -38,22 +38,21 @@ from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorShard,
 )
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
+from odradek.broker.coordinator.runtime.replay import ShardReplayer
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.tasks import start_inline
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.records.batch import NO_PRODUCER_ID, parse_header
+from odradek.protocol.records.batch import NO_PRODUCER_ID
 from odradek.protocol.records.builder import build_key_value_batch
-from odradek.protocol.records.control import ControlRecordType
-from odradek.protocol.records.record import iter_records
 from odradek.storage.producers.verification import VerificationGuard
 
 S = TypeVar("S", bound=CoordinatorShard)
 
 logger = logging.getLogger(__name__)
 
-LOAD_RECORDS_PER_YIELD = 2_000
-"""Records to replay before yielding to the event loop during a load (about 10 ms)."""
+LOAD_RECORDS_PER_YIELD = 1_000
+"""Records to replay before yielding to the event loop during a load (about 2 ms for offset commits)."""
 
 RECORD_OVERHEAD_BYTES = 32
 """Upper bound on per-record overhead: varints, attributes and timestamp delta."""
@@ -244,17 +243,14 @@ class CoordinatorLoader(Generic[S]):
 
     async def _load(self, context: CoordinatorContext[S]) -> None:
         started_ms = self._monotonic_ms()
-        replayed_count = 0
-        records_since_yield = 0
-        async for batch in self._log.scan(context.partition):
+        replayer = ShardReplayer(context.shard, LOAD_RECORDS_PER_YIELD)
+        async for data in self._log.scan(context.partition):
             if context.state is not CoordinatorState.LOADING:
                 return
-            count = _replay_batch(context.shard, batch)
-            replayed_count += count
-            records_since_yield += count
-            if records_since_yield >= LOAD_RECORDS_PER_YIELD:
-                records_since_yield = 0
+            for _ in replayer.replay(data):
                 await asyncio.sleep(0)
+                if context.state is not CoordinatorState.LOADING:
+                    return
         if context.state is not CoordinatorState.LOADING:
             return
         context.state = CoordinatorState.ACTIVE
@@ -262,32 +258,13 @@ class CoordinatorLoader(Generic[S]):
         while context.on_loaded_callbacks:
             context.on_loaded_callbacks.popleft()()
         self._stats.load_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-        if replayed_count:
+        if replayer.record_count:
             logger.info(
                 "coordinator loaded coordinator=%s partition=%d records=%d",
                 self._name,
                 context.partition,
-                replayed_count,
+                replayer.record_count,
             )
-
-
-def _replay_batch(shard: CoordinatorShard, batch: memoryview) -> int:
-    """Replay a batch into the shard and return the number of records in it."""
-    header = parse_header(batch)
-    count = 0
-    for record in iter_records(batch):
-        count += 1
-        if header.is_control:
-            control_key = record.key
-            if header.is_transactional and control_key is not None and len(control_key) >= 4:
-                shard.replay_end_transaction(
-                    header.producer_id, is_commit=int.from_bytes(control_key[2:4], "big") == ControlRecordType.COMMIT
-                )
-        elif record.key is not None:
-            stored = CoordinatorRecord(bytes(record.key), None if record.value is None else bytes(record.value))
-            producer_id = header.producer_id if header.is_transactional else NO_PRODUCER_ID
-            shard.replay(stored, offset=record.offset, producer_id=producer_id)
-    return count
 
 
 class CoordinatorWriter(Generic[S]):

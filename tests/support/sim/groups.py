@@ -140,9 +140,9 @@ class MemoryLog:
         )
         return await self.append(partition, batch)
 
-    async def scan(self, partition: int) -> AsyncIterator[memoryview]:
+    async def scan(self, partition: int) -> AsyncIterator[bytes]:
         for batch in self.batches.get(partition, ()):
-            yield memoryview(batch)
+            yield batch
 
     def leader_epoch(self, partition: int) -> int:
         return 3

@@ -18,6 +18,7 @@ from odradek.broker.partition.errors import NotLeader, PartitionOffline, Unknown
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import MAX_INLINE_LOG_CREATIONS
 from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
@@ -290,13 +291,26 @@ def test_partition_is_offline_without_usable_directory(hosted: PartitionHost) ->
         hosted.manager.get("t", 0)
 
 
+@pytest.mark.parametrize("buffer_bytes", [1, 100, 135, 200])
+async def test_internal_topic_scan_yields_only_complete_batches(
+    hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch, buffer_bytes: int
+) -> None:
+    monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", buffer_bytes)
+    hosted.create("__consumer_offsets")
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
+    for _ in range(7):
+        await log.append(0, bytes(batch(b"v")))
+    data = b"".join([chunk async for chunk in log.scan(0)])
+    assert [header.base_offset for _, header in iter_batches(data)] == list(range(7))
+
+
 async def test_internal_topic_scan_starts_at_log_start_offset(hosted: PartitionHost) -> None:
     hosted.create("__consumer_offsets", epoch=3)
     log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
     assert [await log.append(0, bytes(batch(b"%d" % n))) for n in range(3)] == [1, 2, 3]
-    assert [int.from_bytes(data[:8], "big") async for data in log.scan(0)] == [0, 1, 2]
+    assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [0, 1, 2]
     hosted.manager.get("__consumer_offsets", 0).log.increment_log_start_offset(2)
-    assert [int.from_bytes(data[:8], "big") async for data in log.scan(0)] == [2]
+    assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [2]
     assert (log.leader_epoch(0), log.leader_epoch(9)) == (3, -1)
 
 

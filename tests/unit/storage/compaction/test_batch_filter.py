@@ -2,19 +2,20 @@
 
 import pytest
 
-from odradek.protocol.records.batch import CONTROL_BIT, DELETE_HORIZON_BIT, TRANSACTIONAL_BIT, BatchHeader
+from odradek.protocol.records.batch import CONTROL_BIT, DELETE_HORIZON_BIT, HEADER, TRANSACTIONAL_BIT
 from odradek.protocol.records.control import ControlRecordType
 from odradek.storage.compaction.batch_filter import BatchFilter, BatchRetention, CleanedTransactionMetadata
 from odradek.storage.compaction.task import LastRecord
+from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.txn_index import AbortedTxn
 
 NOW = 1000
 END = 100
 
 
-def batch(base: int, producer: int = -1, *, attributes: int = 0, last_delta: int = 0, **fields) -> BatchHeader:
+def batch(base: int, producer: int = -1, *, attributes: int = 0, last_delta: int = 0, **fields) -> BatchView:
     values = {"magic": 2, "base_timestamp": 0, "epoch": 0} | fields
-    return BatchHeader(
+    header = HEADER.pack(
         base,
         100,
         0,
@@ -29,13 +30,14 @@ def batch(base: int, producer: int = -1, *, attributes: int = 0, last_delta: int
         0,
         1,
     )
+    return BatchView(header)
 
 
-def data(base: int, producer: int, **fields) -> BatchHeader:
+def data(base: int, producer: int, **fields) -> BatchView:
     return batch(base, producer, attributes=TRANSACTIONAL_BIT, **fields)
 
 
-def marker(base: int, producer: int, *, horizon: int | None = None, **fields) -> BatchHeader:
+def marker(base: int, producer: int, *, horizon: int | None = None, **fields) -> BatchView:
     attributes = TRANSACTIONAL_BIT | CONTROL_BIT | (0 if horizon is None else DELETE_HORIZON_BIT)
     return batch(base, producer, attributes=attributes, base_timestamp=horizon or 0, **fields)
 
@@ -45,7 +47,7 @@ def make_filter(transactions: CleanedTransactionMetadata | None = None, *produce
 
 
 def check_retention(
-    batch_filter: BatchFilter, header: BatchHeader, control_type: int | None = None, legacy: bool = False
+    batch_filter: BatchFilter, header: BatchView, control_type: int | None = None, legacy: bool = False
 ):
     return batch_filter.check_batch_retention(header, control_type, retain_legacy_tombstones=legacy)
 
@@ -162,5 +164,7 @@ def test_last_batch_of_cleanable_range_is_retained_empty():
 
 def test_legacy_messages_use_legacy_tombstone_flag():
     header = batch(99, magic=1, attributes=TRANSACTIONAL_BIT | DELETE_HORIZON_BIT)
-    assert check_retention(make_filter(), header, legacy=True) == (BatchRetention.FILTER, False, False, True)
-    assert check_retention(make_filter(), header, legacy=False) == (BatchRetention.FILTER, False, False, False)
+    for flag in (True, False):
+        result = check_retention(make_filter(), header, legacy=flag)
+        assert (result.retention, result.retain_tombstones) == (BatchRetention.FILTER, flag)
+        assert not result.retain_empty and not result.needs_delete_horizon

@@ -7,8 +7,8 @@ import pytest
 from odradek.protocol.records.batch import HEADER_SIZE, TimestampType, has_valid_crc, parse_header
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import decompress
-from odradek.protocol.records.keys import scan_record_keys
 from odradek.protocol.records.record import iter_records
+from odradek.protocol.records.view import view_records
 from odradek.storage.compaction.batches import build_empty_batch, rebuild_batch
 
 TIMESTAMP_MS = 1_700_000_000_000
@@ -29,10 +29,8 @@ def build(codec=0, **fields):
 def rebuild(batch: bytes, *indexes: int, horizon: int | None = None, level: int | None = None) -> bytes:
     header = parse_header(batch)
     section = bytes(decompress(header.codec, batch[HEADER_SIZE:]))
-    rows = scan_record_keys(section, header.record_count, 0, len(section))
-    return bytes(
-        rebuild_batch(header, section, [rows[n] for n in indexes], new_horizon_ms=horizon, compression_level=level)
-    )
+    rows = view_records(section, header.record_count, 0, len(section))
+    return bytes(rebuild_batch(header, [rows[n] for n in indexes], new_horizon_ms=horizon, compression_level=level))
 
 
 @pytest.mark.parametrize("codec", range(5))
@@ -117,16 +115,16 @@ def test_rebuilt_batches_match_kafka_byte_for_byte():
         batch = bytes.fromhex(text)
         header = parse_header(batch)
         kept = {int(offset) for offset in offsets.split(",") if offset != "-"}
-        rows = scan_record_keys(batch, header.record_count, HEADER_SIZE, len(batch))
-        retained = [row for row in rows if header.base_offset + row[4] in kept]
-        needs_horizon = is_discardable_marker == "1" or not all(row[6] for row in retained)
+        rows = view_records(batch, header.record_count, HEADER_SIZE, len(batch))
+        retained = [row for row in rows if header.base_offset + row.offset_delta in kept]
+        needs_horizon = is_discardable_marker == "1" or any(row.is_tombstone for row in retained)
         if not retained:
             new = build_empty_batch(header) if retain_empty == "1" else b""
         elif len(retained) == len(rows) and not needs_horizon:
             new = batch
         else:
             horizon = int(now_ms) + int(retention_ms) if needs_horizon else None
-            new = rebuild_batch(header, batch, retained, new_horizon_ms=horizon, compression_level=None)
+            new = rebuild_batch(header, retained, new_horizon_ms=horizon, compression_level=None)
         assert (bytes(new).hex() or "-") == expected
 
 

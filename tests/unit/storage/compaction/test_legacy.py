@@ -123,10 +123,10 @@ def read_legacy_records(log) -> list[Record]:
     """Return the legacy records of the first segment."""
     path = os.path.join(log.path, f"{0:020d}.log")
     found: list[Record] = []
-    for _, header, batch in LogFile(PosixFileSystem(), path, os.path.getsize(path)).batches():
-        assert has_valid_crc(header, batch)
-        if header.magic < 2:
-            found += decode_legacy_records(bytes(batch))
+    for batch in LogFile(PosixFileSystem(), path, os.path.getsize(path)).batches():
+        assert batch.has_valid_crc()
+        if batch.is_legacy:
+            found += decode_legacy_records(bytes(batch.data()))
     return found
 
 

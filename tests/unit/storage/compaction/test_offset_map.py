@@ -8,10 +8,6 @@ from odradek.storage.compaction import offset_map
 from odradek.storage.compaction.offset_map import SLOT_BYTES, OffsetMap
 
 
-def put(table, key, offset):
-    assert not table.put_until_full([(offset, key)], table.slot_count + 1)
-
-
 def test_unknown_key_returns_minus_one():
     assert OffsetMap(1000).get(b"k") == -1
 
@@ -28,7 +24,7 @@ def test_full_map_matches_dict(slots):
     table, expected = OffsetMap(slots * SLOT_BYTES), {}
     for offset in range(slots * 5):
         key = rng.choice(distinct)
-        put(table, key, offset)
+        table.put(key, offset)
         expected[key] = offset
         assert table.entry_count == len(expected)
     for key in keys:
@@ -37,8 +33,8 @@ def test_full_map_matches_dict(slots):
 
 def test_offset_zero_and_large_offsets_are_kept():
     table = OffsetMap(10 * SLOT_BYTES)
-    put(table, b"a", 0)
-    put(table, b"b", (1 << 63) - 1)
+    table.put(b"a", 0)
+    table.put(b"b", (1 << 63) - 1)
     assert (table.get(b"a"), table.get(b"b")) == (0, (1 << 63) - 1)
 
 
@@ -53,23 +49,23 @@ def test_colliding_hash_prefixes_use_distinct_slots(monkeypatch):
     monkeypatch.setattr(offset_map, "md5", Digest)
     table = OffsetMap(20 * SLOT_BYTES)
     for n in range(20):
-        put(table, bytes([n]), n)
+        table.put(bytes([n]), n)
     assert [table.get(bytes([n])) for n in range(21)] == [*range(20), -1]
 
 
 def test_more_keys_than_slots_raises_assertion_error():
     table = OffsetMap(2 * SLOT_BYTES)
-    put(table, b"a", 1)
-    put(table, b"b", 2)
-    put(table, b"a", 3)
+    table.put(b"a", 1)
+    table.put(b"b", 2)
+    table.put(b"a", 3)
     with pytest.raises(AssertionError):
-        put(table, b"c", 4)
+        table.put(b"c", 4)
 
 
-def test_put_all_stops_at_max_entries():
-    table = OffsetMap(20 * SLOT_BYTES)
-    assert not table.put_until_full([(5, b"a"), (6, b"b"), (8, b"a")], 3)
-    assert (table.entry_count, table.latest_offset) == (2, 8)
-    assert table.put_until_full([(9, b"c"), (10, b"a"), (11, b"d")], 3), "a full map rejects even known keys"
-    assert (table.entry_count, table.latest_offset) == (3, 9)
-    assert [table.get(key) for key in (b"a", b"b", b"c", b"d")] == [8, 6, 9, -1]
+def test_replaced_offsets_are_known_only_within_the_bitmap():
+    table = OffsetMap(4 * SLOT_BYTES, 100)
+    for offset in range(98, 120):
+        table.put(b"once" if offset == 105 else b"k", offset)
+    assert [n for n in range(200) if table.is_replaced(n, n)] == [*range(100, 105), *range(106, 116)]
+    assert table.is_replaced(106, 115)
+    assert not any(table.is_replaced(*bounds) for bounds in [(99, 101), (104, 106), (106, 116), (102, 101)])

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from odradek.config.views import CleanerConfig
-from odradek.protocol.records.batch import DELETE_HORIZON_BIT, iter_batches
-from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.batch import DELETE_HORIZON_BIT, iter_batches, parse_header
+from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
 from odradek.storage.compaction.offset_map import SLOT_BYTES
 from odradek.storage.compaction.rewrite import remove_cleaned
 from odradek.storage.errors import UncleanableLog
@@ -46,6 +46,38 @@ def test_latest_value_per_key_keeps_its_offset(open_log, put, fs, clock):
     assert result.end_offset == 5
     assert offsets_keys_values(log) == [(2, b"a", b"2"), (3, b"b", b"2"), (4, b"c", b"1"), (5, b"a", b"3")]
     assert log.log_end_offset == 6
+
+
+def test_full_offset_map_rejects_even_known_keys(open_log, put, fs, clock):
+    log = open_log()
+    put(log, *[(bytes([key]), b"v") for key in b"abacad"], roll=True)
+    task = plan_cleaning(log, clock.now_ms())._replace(dedupe_buffer_bytes=6 * SLOT_BYTES, load_factor=0.5)
+    result = run_cleaning(task, fs, clock)
+    assert (result.stats.map_entries, result.end_offset, result.stats.records_written) == (3, 4, 5)
+
+
+@pytest.mark.parametrize(
+    "batches",
+    [
+        pytest.param([(0, 0, {b"a": 0, b"b": 0})], id="repeated delta"),
+        pytest.param([(0, 0, {b"a": 1}), (1, 0, {b"b": 0})], id="delta beyond the batch"),
+        pytest.param([(0, 0, {b"b": 0}), (1, 0, {b"a": -1})], id="negative delta"),
+        pytest.param([(0, 0, {b"a": 0}), (0, 1, {b"b": 0})], id="overlapping batches"),
+    ],
+)
+def test_record_that_shares_its_offset_with_an_obsolete_one_is_retained(open_log, put, fs, clock, batches):
+    log, data = open_log(), b""
+    for base_offset, last_offset_delta, deltas in [*batches, (2, 0, {b"a": 0})]:
+        records = [(key, b"v") for key in deltas]
+        put(log, *records)
+        header = parse_header(build_batch(records, base_offset=base_offset))
+        payload = b"".join(encode_record(delta, 0, key, b"v", ()) for key, delta in deltas.items())
+        data += assemble_batch(header._replace(last_offset_delta=last_offset_delta), payload)
+    put(log, (b"c", b"v"), roll=True)
+    with open(os.path.join(log.path, f"{0:020d}.log"), "r+b") as file:
+        file.write(data)
+    clean(log, fs, clock)
+    assert [key for _, key, _ in offsets_keys_values(log)] == [b"b", b"a", b"c"]
 
 
 def test_small_segments_are_merged(open_log, put, fs, clock):

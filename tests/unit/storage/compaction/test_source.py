@@ -34,14 +34,14 @@ BATCHES = [
 def test_every_batch_is_read_once_for_any_buffer_size(source, window):
     sizes = []
     found = list(source(b"".join(BATCHES), window=window, on_read=sizes.append).batches())
-    assert [data[start:end] for data, start, end, _ in found] == BATCHES
-    assert [header.base_offset for *_, header in found] == [0, 1, 2, 3, 4, 5, 6, 50]
+    assert [batch.data() for batch in found] == BATCHES
+    assert [batch.base_offset for batch in found] == [0, 1, 2, 3, 4, 5, 6, 50]
     assert sum(sizes) == len(b"".join(BATCHES)) and 0 not in sizes
 
 
 def test_reading_can_start_at_any_batch(source):
     found = list(source(b"".join(BATCHES)).batches(len(BATCHES[0]) + len(BATCHES[1])))
-    assert [header.base_offset for *_, header in found] == [2, 3, 4, 5, 6, 50]
+    assert [batch.base_offset for batch in found] == [2, 3, 4, 5, 6, 50]
 
 
 @pytest.mark.parametrize("cut", [1, 30, 61, 90])

@@ -81,8 +81,8 @@ def test_iterates_batches_larger_than_window(fs, tmp_path):
     for offset, length in enumerate((10, 50_000, 1_500_000, 10)):
         append(segment, batch_at(offset, value=bytes(length)), offset, 1)
     assert [header.base_offset for _, header in segment.log.headers()] == [0, 1, 2, 3]
-    assert [header.base_offset for _, header, _ in segment.log.batches()] == [0, 1, 2, 3]
-    batches = [(position, len(data)) for position, _, data in segment.log.batches(window_bytes=64)]
+    assert [view.base_offset for view in segment.log.batches()] == [0, 1, 2, 3]
+    batches = [(view.position, len(view.data())) for view in segment.log.batches(window_bytes=64)]
     assert batches[0][0] == 0
     assert sum(size for _, size in batches) == segment.size
     assert segment.log.find_batch(3, 0) == batches[3][0]
@@ -214,5 +214,5 @@ def test_iterating_over_externally_truncated_file_reports_corruption(fs, tmp_pat
     os.truncate(log.path, 3 * len(batch_at(0)) + remainder)
     offsets = []
     with pytest.raises(CorruptBatch):
-        offsets.extend(entry[1].base_offset for entry in getattr(log, method)())
+        offsets.extend((entry[1] if method == "headers" else entry).base_offset for entry in getattr(log, method)())
     assert offsets[:3] == [0, 1, 2]

@@ -280,7 +280,7 @@ async def test_append_failure_logs_traceback_only_if_unexpected(
 async def test_load_failure_logs_traceback_only_if_unexpected(
     failure: Exception, is_unexpected: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scan(log: MemoryLog, partition: int) -> AsyncIterator[memoryview]:
+    async def scan(log: MemoryLog, partition: int) -> AsyncIterator[bytes]:
         raise failure
         yield
 
@@ -322,6 +322,19 @@ async def test_large_partition_loads_incrementally_and_rejects_operations() -> N
     assert runtime.get_shard(1).is_loaded
     assert runtime.get_shard(1).offsets == list(range(6000))
     assert len(runtime.get_shard(1).replayed) == 6000
+
+
+@pytest.mark.parametrize(("count", "value_size"), [(3000, 1), (3, 200_000)])
+async def test_load_yields_inside_a_large_batch(count: int, value_size: int) -> None:
+    log = MemoryLog()
+    await log.append(0, build_batch([(b"k", b"v" * value_size)] * count))
+    runtime = make_runtime(log)
+    runtime.load([0])
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert runtime.is_loading
+    await settle()
+    assert runtime.get_shard(0).offsets == list(range(count))
 
 
 async def test_load_replays_transactional_records_and_markers() -> None:
