@@ -5,8 +5,11 @@ of the hash select the slot. After a collision, bytes 1-4, 2-5 and so on select 
 lookups in a nearly full table at about ten probes. Once the hash is exhausted, probing is linear. The table is an
 anonymous memory mapping, so untouched pages use no memory.
 
-A bitmap of two bytes per slot records which offsets were replaced in the table. The cleaner drops those records without
-hashing their keys a second time, and a batch that has no other records without decompressing it.
+The map starts as a dict of whole keys, which needs no MD5 but about seven times the memory. When the dict exceeds its
+budget, its entries move to the table for the rest of the pass.
+
+A bitmap of two bytes per slot records which offsets were replaced. The cleaner drops those records without
+looking up their keys, and a batch that has no other records without decompressing it.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ SLOT_BYTES: Final = 24
 NOT_FOUND: Final = -1
 
 _SLOT_WORDS: Final = 3  # the two halves of the hash, both 0 in an empty slot, and the offset
+_DICT_ENTRY_BYTES: Final = 140  # a bytes header, an int and a dict entry
 _HASH_PROBES: Final = 13  # number of overlapping four-byte slices in a sixteen-byte hash
 
 
@@ -39,15 +43,18 @@ class OffsetMap:
     Args:
         memory_bytes: Size of the hash table.
         first_offset: First offset that the bitmap covers.
+        dict_bytes: Memory budget of the dict.
     """
 
-    def __init__(self, memory_bytes: int, first_offset: int = 0) -> None:
+    def __init__(self, memory_bytes: int, first_offset: int = 0, dict_bytes: int = 0) -> None:
         self.slot_count = memory_bytes // SLOT_BYTES
         assert self.slot_count > 0, memory_bytes
         self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES, mmap.MAP_PRIVATE)
         with suppress(KeyError, OSError):  # only Linux has huge pages, which avoid a TLB miss per lookup
             self._table.madvise(vars(mmap)["MADV_HUGEPAGE"])
         self._words = memoryview(self._table).cast("q")
+        self._dict: dict[bytes, int] = {}
+        self._free_dict_bytes = dict_bytes  # the table is in use unless this is positive
         # Eight bits per item. Compiled code indexes a list several times faster than a bytearray.
         self._replaced = [0] * (self.slot_count // 4 + 1)
         self._bitmap_start, self._bitmap_end = first_offset, first_offset + 8 * len(self._replaced)
@@ -56,19 +63,41 @@ class OffsetMap:
 
     def put(self, key: bytes, offset: int) -> None:
         """Set the latest offset of a key. The table must have a free slot if the key is new."""
-        digest: bytes = md5(key, usedforsecurity=False).digest()
-        index, previous = self._find(digest)
+        if self._free_dict_bytes > 0:
+            previous = self._put_in_dict(key, offset)
+        else:
+            previous = self._put_in_table(key, offset)
         if previous == NOT_FOUND:
-            assert self.entry_count < self.slot_count, "the offset map is full"
-            self._words[index], self._words[index + 1] = read_int64(digest, 0), read_int64(digest, 8)
             self.entry_count += 1
         elif self._bitmap_start <= previous < self._bitmap_end:
             bit: i64 = previous - self._bitmap_start
             self._replaced[bit >> 3] |= 1 << (bit & 7)
-        self._words[index + 2] = self.latest_offset = offset
+        self.latest_offset = offset
+
+    def _put_in_dict(self, key: bytes, offset: int) -> int:
+        previous = self._dict.get(key, NOT_FOUND)
+        self._dict[key] = offset
+        if previous == NOT_FOUND:
+            self._free_dict_bytes -= len(key) + _DICT_ENTRY_BYTES
+            if self._free_dict_bytes <= 0:
+                for moved_key, moved_offset in self._dict.items():
+                    self._put_in_table(moved_key, moved_offset)
+                self._dict.clear()
+        return previous
+
+    def _put_in_table(self, key: bytes, offset: int) -> int:
+        digest: bytes = md5(key, usedforsecurity=False).digest()
+        index, previous = self._find(digest)
+        if previous == NOT_FOUND:
+            assert index != NOT_FOUND, "the offset map is full"
+            self._words[index], self._words[index + 1] = read_int64(digest, 0), read_int64(digest, 8)
+        self._words[index + 2] = offset
+        return previous
 
     def get(self, key: bytes) -> int:
         """Return the latest offset of a key, or -1 if it is not in the map."""
+        if self._free_dict_bytes > 0:
+            return self._dict.get(key, NOT_FOUND)
         return self._find(md5(key, usedforsecurity=False).digest())[1]
 
     def is_replaced(self, first_offset: int, last_offset: int) -> bool:
@@ -100,6 +129,8 @@ class OffsetMap:
         return NOT_FOUND, NOT_FOUND
 
     def close(self) -> None:
-        """Release the table's memory."""
+        """Release the memory."""
+        self._dict.clear()
+        self._replaced.clear()
         self._words.release()
         self._table.close()

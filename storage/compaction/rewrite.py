@@ -48,7 +48,7 @@ from odradek.storage.env.clock import Clock
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex, UncleanableLog
 from odradek.storage.segment.indexes import OffsetIndex
-from odradek.storage.segment.log_file import BatchView, parse_header_any_magic
+from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
@@ -120,7 +120,7 @@ class _Cleaner:
         max_needed_slots = int(dirty_offset_count * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
         self._dedupe_buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
         self._offset_map = OffsetMap(
-            SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots), task.first_dirty_offset
+            SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots), task.first_dirty_offset, dict_bytes=task.dedupe_buffer_bytes // 4
         )
         # Statistics, updated while building the offset map and while copying the segments.
         self._map_bytes_read = 0

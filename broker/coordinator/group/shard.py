@@ -357,7 +357,7 @@ class GroupCoordinatorShard:
             member_id=request.member_id,
             group_instance_id=request.group_instance_id,
             epoch=request.generation_id,
-            partitions=((entry.topic_id, entry.partition) for entry in request.entries),
+            partitions=[(entry.topic_id, entry.partition) for entry in request.entries],
             is_transactional=is_transactional,
             supports_member_epochs=request.supports_member_epochs,
         )

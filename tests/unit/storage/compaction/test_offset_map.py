@@ -17,11 +17,12 @@ def test_slot_size_is_24_bytes():
 
 
 @pytest.mark.parametrize("slots", [1, 2, 3, 17, 1000])
-def test_full_map_matches_dict(slots):
+@pytest.mark.parametrize("dict_bytes", [0, 1, 1000, 1 << 20])
+def test_full_map_matches_dict(slots, dict_bytes):
     rng = random.Random(slots)
     keys = [rng.randbytes(rng.randint(0, 20)) for _ in range(slots * 3)]
     distinct = list(dict.fromkeys(keys))[:slots]
-    table, expected = OffsetMap(slots * SLOT_BYTES), {}
+    table, expected = OffsetMap(slots * SLOT_BYTES, dict_bytes=dict_bytes), {}
     for offset in range(slots * 5):
         key = rng.choice(distinct)
         table.put(key, offset)
