@@ -63,10 +63,7 @@ class OffsetMap:
 
     def put(self, key: bytes, offset: int) -> None:
         """Set the latest offset of a key. The table must have a free slot if the key is new."""
-        if self._free_dict_bytes > 0:
-            previous = self._put_in_dict(key, offset)
-        else:
-            previous = self._put_in_table(key, offset)
+        previous = self._put_in_dict(key, offset) if self._free_dict_bytes > 0 else self._put_in_table(key, offset)
         if previous == NOT_FOUND:
             self.entry_count += 1
         elif self._bitmap_start <= previous < self._bitmap_end:

@@ -120,7 +120,9 @@ class _Cleaner:
         max_needed_slots = int(dirty_offset_count * max(_SLOTS_PER_OFFSET, 1 / task.load_factor)) + 2
         self._dedupe_buffer_slots = max(task.dedupe_buffer_bytes // SLOT_BYTES, 1)
         self._offset_map = OffsetMap(
-            SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots), task.first_dirty_offset, dict_bytes=task.dedupe_buffer_bytes // 4
+            SLOT_BYTES * min(self._dedupe_buffer_slots, max_needed_slots),
+            task.first_dirty_offset,
+            dict_bytes=task.dedupe_buffer_bytes // 4,
         )
         # Statistics, updated while building the offset map and while copying the segments.
         self._map_bytes_read = 0

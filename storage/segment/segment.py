@@ -35,7 +35,7 @@ from odradek.storage.segment.indexes import (
     TimeIndex,
     compute_index_entries,
 )
-from odradek.storage.segment.log_file import LogFile, Preallocation, WriteQueue
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, Preallocation, WriteQueue
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
@@ -533,8 +533,8 @@ class LogSegment:
         """
         builder, time_index_state = self.start_index_rebuild(), TimeIndexState.VERIFIED
         try:
-            for position, header in self.log.headers():
-                builder.add_batch(position, header.last_offset, header.max_timestamp)
+            for batch in self.log.batches(window_bytes=HEADER_WINDOW_BYTES, max_buffered_bytes=0):
+                builder.add_batch(batch.position, batch.last_offset, batch.max_timestamp)
         except CorruptBatch as error:
             logger.warning("index rebuild incomplete path=%s reason=%s", self.log.path, error)
             time_index_state = TimeIndexState.INVALID

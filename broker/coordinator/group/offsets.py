@@ -151,7 +151,7 @@ class OffsetMetadataManager:
         """Yield tombstones for the offsets of these topics in all groups."""
         for group_id, group_offsets in self._offsets_by_group.items():
             if group_id not in self._open_transactions_by_group:
-                for topic in topics & group_offsets.keys():
+                for topic in topics.intersection(group_offsets):
                     for partition in group_offsets[topic]:
                         yield offset_tombstone(OffsetKey(group_id, topic, partition))
         for group_id in self._open_transactions_by_group:
