@@ -3,11 +3,16 @@
 The limits and errors are those of the declared codec (`protocol/codec/primitives.py`).
 """
 
-from typing import Final
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.primitives import MAX_ARRAY_LENGTH, MAX_STRING_BYTES
 from odradek.protocol.errors import ProtocolError
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 UUID_SIZE: Final = 16
 _WINDOW_BYTES: Final = 448
@@ -49,12 +54,13 @@ class Reader:
         self._window_start = start
         return 0
 
-    def _integer(self, size: int) -> int:
-        index = self._advance(size)
-        window = self._window
-        value = (window[index] ^ 0x80) - 0x80  # sign extension
-        for next_index in range(index + 1, index + size):
-            value = (value << 8) + window[next_index]
+    def _integer(self, size: i64) -> int:
+        index: i64 = self._advance(size)
+        window, end = self._window, index + size
+        value: i64 = -1 if window[index] >= 0x80 else 0  # sign extension
+        while index < end:
+            value = value * 256 + window[index]
+            index += 1
         return value
 
     def int8(self) -> int:

@@ -38,6 +38,9 @@ _pack_diverging_epoch: Final = Struct(">iqx").pack
 _pack_current_leader: Final = Struct(">iix").pack
 _NO_TAGS: Final = b"\0"
 _NO_PREFERRED_READ_REPLICA: Final = b"\xff\xff\xff\xff"
+# The fields after the offsets of an empty partition. A sessionless response may consist of thousands of these.
+_NO_RECORDS: Final = b"\0" + _NO_PREFERRED_READ_REPLICA + b"\1" + _NO_TAGS
+_NO_COMMITTED_RECORDS: Final = b"\1" + _NO_RECORDS[1:]  # aborted_transactions is empty instead of null
 _ONE_BYTE_VARINTS: Final = [bytes([value]) for value in range(128)]
 
 
@@ -246,6 +249,10 @@ class _ResponseWriter:
             result.index, result.error_code, result.high_watermark, result.last_stable_offset, result.log_start_offset
         )
         fields.append(offsets if self._version >= FIRST_VERSION_WITH_LOG_START else offsets[:-8])
+        tags = _partition_tags(result.diverging_epoch, result.current_leader)
+        if self._is_flexible and not result.size and not aborted and tags is _NO_TAGS:
+            fields.append(_NO_RECORDS if aborted is None else _NO_COMMITTED_RECORDS)
+            return
         fields.append(self._length(-1 if aborted is None else len(aborted)))
         if aborted:
             pack = _pack_aborted_v12 if self._is_flexible else _pack_aborted_v4
@@ -258,7 +265,7 @@ class _ResponseWriter:
             self._chunks.append(result.region)
             fields.clear()
         if self._is_flexible:
-            fields.append(_partition_tags(result.diverging_epoch, result.current_leader))
+            fields.append(tags)
 
     def _length(self, length: int) -> bytes:
         if not self._is_flexible:

@@ -23,13 +23,14 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
+from time import monotonic_ns
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route, RouteCodec
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
 from odradek.broker.partition.errors import InconsistentTopicIdRequested, PartitionError, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
@@ -52,8 +53,8 @@ from odradek.storage.errors import OffsetOutOfRange, StorageError, StorageFailur
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
 
-MAX_READS_PER_ITERATION: Final = 512
-"""Partitions that one fetch reads per event loop iteration, so that a wide fetch does not delay other connections."""
+READS_PER_CLOCK_CHECK: Final = 32
+"""A fetch reads this many partitions at a time, and yields to other connections once its time slice has ended."""
 
 _READ_ORDER: Final = attrgetter("order")
 
@@ -128,7 +129,7 @@ class DelayedFetch(DelayedOperation):
         self._context = context
         self._session = session
         self._reader = _FetchReader(api, request, context)
-        self._may_wait = request.max_wait_ms > 0 and len(session.partitions) > 0 and not api.is_stopping
+        self._may_wait = request.max_wait_ms > 0 and session.size > 0 and not api.is_stopping
         self._unread = _in_reverse_order(session.active)  # the rest of the current pass
         self._stale: set[Any] = set()  # the partitions of the next pass
 
@@ -182,8 +183,12 @@ class DelayedFetch(DelayedOperation):
             self.cancel()
             return FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
         reader, unread = self._reader, self._unread
-        for _ in range(min(len(unread), MAX_READS_PER_ITERATION)):
-            reader.read(unread.pop())
+        deadline_ns = monotonic_ns() + TIME_SLICE_NS
+        while unread:
+            for _ in range(min(len(unread), READS_PER_CLOCK_CHECK)):
+                reader.read(unread.pop())
+            if unread and monotonic_ns() >= deadline_ns:
+                break
         if not unread and (reader.can_respond() or not self._may_wait):
             response = self._build_response()
             self.cancel()
@@ -220,9 +225,14 @@ class DelayedFetch(DelayedOperation):
 
 def _in_reverse_order(partitions: Iterable[CachedPartition]) -> list[CachedPartition]:
     ordered = list(partitions)
-    if len(ordered) > 1:
-        ordered.sort(key=_READ_ORDER, reverse=True)
+    if not _is_ordered(ordered):
+        ordered.sort(key=_READ_ORDER)
+    ordered.reverse()
     return ordered
+
+
+def _is_ordered(partitions: list[CachedPartition]) -> bool:
+    return all(partitions[index - 1].order < partitions[index].order for index in range(1, len(partitions)))
 
 
 def _quota_size(response: FetchResult, version: int) -> int:
@@ -272,12 +282,8 @@ class _FetchReader:
 
     def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
         """Return the results in session order. They need sorting only if an idle partition changed during the wait."""
-        previous_order = 0
-        for cached in self._results:
-            if cached.order < previous_order:
-                self._results = {key: self._results[key] for key in sorted(self._results, key=_READ_ORDER)}
-                break
-            previous_order = cached.order
+        if not _is_ordered(list(self._results)):
+            self._results = {key: self._results[key] for key in sorted(self._results, key=_READ_ORDER)}
         return self._results
 
     def read(self, cached: CachedPartition) -> None:

@@ -88,7 +88,8 @@ class FetchSession:
         "id",
         "is_cached",
         "last_used_ms",
-        "partitions",
+        "size",
+        "topics",
         "uses_topic_ids",
     )
 
@@ -98,7 +99,8 @@ class FetchSession:
         self.uses_topic_ids = uses_topic_ids
         self.is_cached = False
         self.last_used_ms = 0.0
-        self.partitions: dict[tuple[TopicKey, int], CachedPartition] = {}
+        self.topics: dict[TopicKey, dict[int, CachedPartition]] = {}
+        self.size = 0  # the number of partitions
         self.active: list[CachedPartition] = []
         self.fetch: DelayedOperation | None = None  # the latest request, until it ends
         self._idle_counts: dict[TopicStats, int] = {}  # idle partitions by topic, which count as fetched in the metrics
@@ -111,23 +113,33 @@ class FetchSession:
 
     def update(self, request: FetchParams) -> None:
         """Apply a request's forgotten, added and updated partitions. For duplicates, the last entry wins."""
-        partitions = self.partitions
         if request.forgotten:
-            for key in request.forgotten:
-                cached = partitions.pop(key, None)
-                if cached is not None:
-                    self.activate(cached)  # removes it from the idle counts
-                    cached.unwatch()
-                    cached.is_active = False
+            for forgotten_topic, index in request.forgotten:
+                self._forget(forgotten_topic, index)
             self.active = [remaining for remaining in self.active if remaining.is_active]
+        topic: object = None
         for params in request.partitions:
-            cached = partitions.get((params.topic, params.index))
+            if params.topic is not topic:
+                topic = params.topic
+                partitions = self.topics.setdefault(params.topic, {})
+            cached = partitions.get(params.index)
             if cached is None:
-                cached = partitions[params.topic, params.index] = CachedPartition(self, params)
+                cached = partitions[params.index] = CachedPartition(self, params)
+                self.size += 1
                 self.active.append(cached)
             else:
                 cached.params = params
                 self.activate(cached)
+
+    def _forget(self, topic: TopicKey, index: int) -> None:
+        cached = self.topics.get(topic, {}).pop(index, None)
+        if cached is not None:
+            self.activate(cached)  # removes it from the idle counts
+            cached.unwatch()
+            cached.is_active = False
+            self.size -= 1
+            if not self.topics[topic]:
+                del self.topics[topic]
 
     def activate(self, cached: CachedPartition) -> None:
         """Make the next request read a partition."""
@@ -163,9 +175,10 @@ class FetchSession:
     def close_if_unused(self) -> None:
         """Drop all partitions, unless the session is cached or serving a request."""
         if not self.is_cached and self.fetch is None:
-            for cached in self.partitions.values():
-                cached.unwatch()
-            self.partitions.clear()
+            for partitions in self.topics.values():
+                for cached in partitions.values():
+                    cached.unwatch()
+            self.topics.clear()
             self.active.clear()
 
 
@@ -200,7 +213,7 @@ class FetchSessionCache:
     @property
     def partition_count(self) -> int:
         """Total number of cached partitions across all sessions."""
-        return sum(len(session.partitions) for session in self._sessions.values())
+        return sum(session.size for session in self._sessions.values())
 
     def resolve(self, request: FetchParams) -> FetchSession | ErrorCode:
         """Apply a request to its session.
@@ -228,14 +241,14 @@ class FetchSessionCache:
         session.epoch = session.epoch + 1 if session.epoch < MAX_EPOCH else 1
         session.last_used_ms = self._now_ms()
         self._sessions[session.id] = self._sessions.pop(session.id)
-        if not session.partitions:
+        if not session.size:
             self._remove(session)
             session.id = NO_SESSION_ID
         return session
 
     def try_add(self, session: FetchSession) -> None:
         """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
-        if len(self._sessions) < self._max_sessions or self._try_evict(len(session.partitions)):
+        if len(self._sessions) < self._max_sessions or self._try_evict(session.size):
             while session.id == NO_SESSION_ID or session.id in self._sessions:
                 session.id = self._new_session_id()
             session.is_cached = True
@@ -252,8 +265,8 @@ class FetchSessionCache:
             return False
         candidate = next(iter(self._sessions.values()))
         if self._now_ms() - candidate.last_used_ms <= EVICTABLE_AFTER_IDLE_MS:
-            candidate = min(self._sessions.values(), key=lambda session: len(session.partitions))
-            if len(candidate.partitions) >= new_partition_count:
+            candidate = min(self._sessions.values(), key=lambda session: session.size)
+            if candidate.size >= new_partition_count:
                 return False
         self._remove(candidate)
         self.evicted_count += 1

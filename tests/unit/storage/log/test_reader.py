@@ -3,6 +3,7 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.storage.errors import InvalidRecord, OffsetOutOfRange
+from odradek.storage.segment.local_log import MAX_POSITION_CACHE_SIZE, MIN_POSITION_CACHE_SIZE
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.logs import NOW, append, batch, batch_headers, read_all, read_base_offsets
 
@@ -145,3 +146,16 @@ def test_search_rejects_record_over_decompression_limit(open_log):
         log.offset_for_timestamp(0, max_offset=2)
     log.config = LogConfig(max_decompressed_message_bytes=6000)
     assert log.offset_for_timestamp(0, max_offset=2).offset == 0
+
+
+def test_position_cache_grows_only_when_reads_miss_it(open_log):
+    log = open_log()
+    offsets = range(3 * MAX_POSITION_CACHE_SIZE)
+    for offset in offsets:
+        assert read(log, offset) == []
+        append(log)
+        assert read(log, offset) == [offset]
+    assert len(log._state.position_cache) == MIN_POSITION_CACHE_SIZE
+    for offset in offsets[::2]:
+        assert read(log, offset, BATCH_SIZE) == [offset]
+    assert len(log._state.position_cache) == MAX_POSITION_CACHE_SIZE

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.broker.api.fetch.handler import MAX_READS_PER_ITERATION
+from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK
+from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.config.views import LogConfig
@@ -33,6 +35,12 @@ TOPICS = ("a", "b")
 PARTITIONS = 2
 MAX_BYTES = 4 * BATCH_BYTES
 VERSION = 17
+
+
+@pytest.fixture
+def slow_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """End the time slice at every clock check."""
+    monkeypatch.setattr("odradek.broker.api.fetch.handler.monotonic_ns", count(0, TIME_SLICE_NS).__next__)
 
 
 class Fetcher(Consumer):
@@ -138,8 +146,9 @@ async def compare_with_full_scan(path: Path, steps: list[Any], version: int) -> 
         request = FetchRequest() if isinstance(step, tuple) else step
         request.session_id, request.session_epoch = 1, epoch
         for session in reference.sessions._sessions.values():
-            for cached in session.partitions.values():
-                cached.wake(None)
+            for partitions in session.topics.values():
+                for cached in partitions.values():
+                    cached.wake(None)
         assert fetcher.fetch_now(request, version) == reference.fetch_now(request, version)
     hosted.executors.close()
     hosted.logs.close(clean=False)
@@ -324,8 +333,9 @@ async def test_closing_a_session_lets_its_delayed_fetch_complete(hosted: Partiti
 
 
 @pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.usefixtures("slow_reads")
 async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost, expires: bool) -> None:
-    indexes = range(2 * MAX_READS_PER_ITERATION + 1)
+    indexes = range(2 * READS_PER_CLOCK_CHECK + 1)
     request = FetchRequest(topics=[fetch_topic("absent", *(fetch_partition(index, 0) for index in indexes))])
     pending_fetch = PendingFetch(Fetcher(hosted), request)
     if expires:
@@ -335,8 +345,9 @@ async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost, expir
     assert [data.partition_index for data in partition_responses(pending_fetch.responses[0])] == list(indexes)
 
 
+@pytest.mark.usefixtures("slow_reads")
 async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: PartitionHost) -> None:
-    indexes = range(MAX_READS_PER_ITERATION + 1)
+    indexes = range(READS_PER_CLOCK_CHECK + 1)
     partition = hosted.create("a", len(indexes))
     topic = fetch_topic("a", *(fetch_partition(index, 0) for index in indexes))
     pending_fetch = PendingFetch(Fetcher(hosted), FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[topic]))

@@ -102,7 +102,7 @@ def test_an_incremental_request_adds_changes_and_forgets_partitions() -> None:
     changes.topics.append(FetchTopic(topic="b", partitions=[FetchPartition(partition=0, fetch_offset=7)]))
     resolve(cache, changes)
     assert read_order(session) == ["b", "c"]
-    assert session.partitions["b", 0].params.fetch_offset == 7
+    assert session.topics["b"][0].params.fetch_offset == 7
 
 
 def test_forgetting_the_last_partition_ends_the_session() -> None:
@@ -114,13 +114,13 @@ def test_forgetting_the_last_partition_ends_the_session() -> None:
 
 def test_a_partition_that_returned_data_is_served_last_next_time() -> None:
     session = create_session(new_cache(), ("a", 0), ("b", 0), ("c", 0))
-    session.record_response({session.partitions["a", 0]: result(size=1)})
+    session.record_response({session.topics["a"][0]: result(size=1)})
     assert read_order(session) == ["b", "c", "a"]
 
 
 def test_must_respond_on_records_errors_and_offset_changes() -> None:
     session = create_session(new_cache(), ("a", 0))
-    cached = session.partitions["a", 0]
+    cached = session.topics["a"][0]
 
     def must_respond(**fields: int) -> bool:
         is_included = cached.must_respond(result(**fields))
