@@ -20,18 +20,20 @@ from odradek.storage.segment.segment import LogSegment
 class FetchSlice:
     """Complete batches from one segment. An empty slice has region None and size 0.
 
-    The caller must release the region.
+    The caller must release the region. `is_size_limited` is True if the slice is not empty and the segment has more
+    readable bytes than the size limit.
     """
 
-    __slots__ = ("region", "segment_base_offset", "size")
+    __slots__ = ("is_size_limited", "region", "segment_base_offset", "size")
 
-    def __init__(self, region: Region | None, size: int, segment_base_offset: int) -> None:
+    def __init__(self, region: Region | None, size: int, segment_base_offset: int, is_size_limited: bool) -> None:
         self.region = region
         self.size = size
         self.segment_base_offset = segment_base_offset
+        self.is_size_limited = is_size_limited
 
 
-EMPTY_SLICE: Final = FetchSlice(None, 0, -1)
+EMPTY_SLICE: Final = FetchSlice(None, 0, -1, False)
 
 
 class LogReader:
@@ -68,12 +70,14 @@ class LogReader:
                 return EMPTY_SLICE
         segment, position = location
         end_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
-        if end_position - position > max_bytes:
+        is_size_limited = end_position - position > max_bytes
+        if is_size_limited:
             end_position = self._apply_size_limit(segment, position, end_position, max_bytes, min_one_batch)
         if end_position <= position:
             return EMPTY_SLICE
         self._cache_end_position(segment, end_position, log_end_offset)
-        return FetchSlice(segment.log.region(position, end_position), end_position - position, segment.base_offset)
+        region = segment.log.region(position, end_position)
+        return FetchSlice(region, end_position - position, segment.base_offset, is_size_limited)
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""

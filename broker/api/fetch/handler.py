@@ -253,6 +253,7 @@ class _FetchReader:
         "_min_bytes",
         "_results",
         "_scan_budget",
+        "_size_limited",
         "_topic_id",
         "_topic_name",
         "leader_ids",
@@ -271,6 +272,7 @@ class _FetchReader:
         self._bytes_read = 0
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._results: dict[CachedPartition, PartitionResult] = {}
+        self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from _min_bytes
         self._topic_id = b""  # the last id that was resolved, and its name
         self._topic_name = ""
         self.leader_ids: set[int] = set()  # the leaders named in error results
@@ -338,14 +340,18 @@ class _FetchReader:
         if log.delivery is not None:
             self.scheduled.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
+        max_bytes = max(0, min(params.max_bytes, self._max_bytes - self._bytes_read))
         records = log.read(
-            params.fetch_offset,
-            max_bytes=max(0, min(params.max_bytes, self._max_bytes - self._bytes_read)),
-            max_offset=max_offset,
-            min_one_batch=not self._bytes_read,
+            params.fetch_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self._bytes_read
         )
         result.region, result.size = records.region, records.size
         self._bytes_read += records.size
+        if 0 < self._bytes_read < self._min_bytes and params.fetch_offset < max_offset:
+            if records.size and records.segment_base_offset < log.durability.sealed_end_offset:
+                self._min_bytes = 0  # a read covers one segment, so waiting would not extend it
+            elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
+                self._size_limited.add(cached)
+                self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
         if self._is_read_committed:
             result.aborted_transactions = (
                 log.transactions.collect_aborted_for_fetch(params.fetch_offset, records) if records.size else []

@@ -199,6 +199,44 @@ async def test_appends_in_one_loop_iteration_produce_one_response(hosted: Partit
     assert_no_pending_fetch(partition)
 
 
+@pytest.mark.parametrize(
+    ("batch_counts", "segment_batches", "partition_limit", "min_batches", "is_delayed"),
+    [
+        pytest.param([3], 100, 2.5, 2.5, False, id="partition limit"),
+        pytest.param([2], 100, 2.5, 2.5, True, id="log end"),
+        pytest.param([4], 100, 2.5, 3, True, id="partition limit below min_bytes"),
+        pytest.param([2, 2], 100, 1.5, 3, False, id="sum of partition limits"),
+        pytest.param([3, 1], 100, 10, 10, False, id="response limit"),
+        pytest.param([3, 0], 100, 10, 10, True, id="empty partition"),
+        pytest.param([3], 2, 10, 3, False, id="segment end"),
+    ],
+)
+async def test_min_bytes_counts_records_that_do_not_fit_the_response(
+    hosted, batch_counts, segment_batches, partition_limit, min_batches, is_delayed
+):
+    row = fetch_partition(0, 0, partition_max_bytes=int(partition_limit * BATCH_BYTES) + 1)
+    requested = []
+    for name, batch_count in zip(TOPICS, batch_counts, strict=False):
+        partition = hosted.create(name, config=LogConfig(segment_bytes=segment_batches * BATCH_BYTES))
+        for _ in range(batch_count):
+            partition.append(batch())
+        requested.append(fetch_topic(name, row))
+    request = FetchRequest(
+        max_wait_ms=60_000, min_bytes=int(min_batches * BATCH_BYTES), max_bytes=MAX_BYTES - 1, topics=requested
+    )
+    result = Fetcher(hosted).begin(request, VERSION)
+    assert isinstance(result, DelayedOperation) == is_delayed
+    if is_delayed:
+        responses = []
+        result.set_callbacks(responses.append, responses.append)
+        partition.wake_waiters()
+        await asyncio.sleep(0)
+        assert not responses, "a reread counts no bytes twice"
+        result.cancel()
+    else:
+        assert partition_responses(to_message(result, VERSION))[0].records
+
+
 async def test_delayed_fetch_waits_for_min_bytes(hosted: PartitionHost) -> None:
     partition = hosted.create("a")
     fetcher, reference = (
