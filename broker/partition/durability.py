@@ -39,7 +39,7 @@ class DurabilityListener(Protocol):
     """The Partition methods that are called when its durability state changes."""
 
     def update_fast_path_flags(self) -> None:
-        """Recompute the cached flags that let an append skip the waits in this module."""
+        """Recompute the cached flag that lets an append skip the waits in this module."""
 
     def on_disk_write_completed(self) -> None:
         """Expose and acknowledge the records whose flush or direct write has completed."""

@@ -35,9 +35,7 @@ from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import (
-    ValidatedBatch,
-)
+from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -406,7 +404,7 @@ class Partition:
         self.wake_waiters()
 
     def wake_waiters(self) -> None:
-        """Trigger a completion check of every delayed operation that watches this partition."""
+        """Notify delayed fetches and idle fetch sessions. Required after any change that affects a fetch result."""
         for waiter in list(self.waiters):  # a waiter may remove itself
             waiter.wake(self)
 

@@ -1,1 +1,1 @@
-"""Hand-written fast path codecs for Produce and Fetch, tested for equivalence with the general codec."""
+"""Specialised codecs for Produce and Fetch, tested for equivalence with the declared codec."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 MAX_VARINT_SIZE: Final = 5
-MAX_VARLONG_SIZE: Final = 10
 
 
 def read_varint(buffer: Buffer, position: i64) -> tuple[i64, i64]:

@@ -1,6 +1,6 @@
-"""A fixed-size hash table from record key to its latest offset. Mirrors Kafka's SkimpyOffsetMap.
+"""A bounded map from record key to its latest offset. Mirrors Kafka's SkimpyOffsetMap.
 
-Each 24-byte slot holds the key's MD5 hash and an offset; equal hashes are treated as equal keys. The first four bytes
+Each 24-byte table slot holds a key's MD5 hash and an offset; equal hashes count as equal keys. The first four bytes
 of the hash select the slot. After a collision, bytes 1-4, 2-5 and so on select the next slots to try, which keeps
 lookups in a nearly full table at about ten probes. Once the hash is exhausted, probing is linear. The table is an
 anonymous memory mapping, so untouched pages use no memory.

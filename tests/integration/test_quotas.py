@@ -76,7 +76,6 @@ def test_throttle_time_is_encoded_in_each_version(broker_factory: BrokerFactory,
         set_quota(other, {"client-id": CLIENT}, producer_byte_rate=1_000_000)
         values = produce_values("t", {0: batch(800_000)})
         times = [client.request("produce", version, **values).throttle_time_ms for _ in range(14)]
-        # The requests are identical, so most take the fast path.
         assert times[:9] == [0] * 9 and times[-1] > 0, times
 
 
