@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import runpy
 import shlex
 import shutil
@@ -25,7 +26,9 @@ from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
 PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
-"""Generated files with loops over native integers, which take a third less time when fully optimised."""
+PER_RECORD_UNIT = "per_record.c"
+"""The generated files with per-record loops are merged and fully optimised, so that the varint readers are inlined."""
+VARINT_READER = re.compile(rb"^(?=\w+ CPyDef_varint_+read_\w+\(.*\{$)", re.MULTILINE)
 
 
 def can_compile() -> bool:
@@ -100,10 +103,15 @@ class MypycBuild(build_ext):
         with ThreadPoolExecutor(os.cpu_count()) as pool:
 
             def compile_file(source: str, extra_postargs: list[str], **options: object) -> str:
-                level = ["-O3"] if source.endswith(PER_RECORD_SOURCES) else []
-                return compile_serially([source], extra_postargs=[*extra_postargs, *level], **options)[0]
+                flags = ["-O3"] if source.endswith(PER_RECORD_UNIT) else []
+                return compile_serially([source], extra_postargs=[*extra_postargs, *flags], **options)[0]
 
             def compile_in_parallel(sources: list[str], **options: object) -> list[str]:
+                if per_record := [source for source in sources if source.endswith(PER_RECORD_SOURCES)]:
+                    unit = Path(per_record[0]).with_name(PER_RECORD_UNIT)
+                    code = b"\n".join(Path(source).read_bytes() for source in per_record)
+                    unit.write_bytes(VARINT_READER.sub(b"inline __attribute__((always_inline)) ", code))
+                    sources = [str(unit), *(source for source in sources if source not in per_record)]
                 largest_first = sorted(sources, key=os.path.getsize, reverse=True)
                 return list(pool.map(lambda source: compile_file(source, **options), largest_first))
 

@@ -12,11 +12,10 @@ correlation ID, because the rest of the header may have an unknown layout.
 from __future__ import annotations
 
 from struct import Struct
-from struct import error as StructError
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.reader import Reader
 from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ProtocolError
 
@@ -27,16 +26,14 @@ unpack_size: Final = _SIZE.unpack_from
 pack_size_into: Final = _SIZE.pack_into
 
 _HEADER_THROUGH_CLIENT_ID_LENGTH: Final = Struct(">hhih")
-_HEADER_THROUGH_CORRELATION_ID: Final = Struct(">hhi")
 _CORRELATION_ID: Final = Struct(">i")
 
 _FLEXIBLE_REQUEST_SINCE: dict[int, int] = {int(key): versions.flexible_since for key, versions in VERSIONS.items()}
 _FLEXIBLE_RESPONSE_SINCE: dict[int, int] = {**_FLEXIBLE_REQUEST_SINCE}
 del _FLEXIBLE_RESPONSE_SINCE[ApiKey.API_VERSIONS]
-_KNOWN_VERSIONS: dict[tuple[int, int], tuple[ApiKey, bool]] = {
-    (int(key), version): (key, version >= versions.flexible_since)
+_VERSIONS_BY_KEY: Final[dict[int, tuple[int, int, int]]] = {
+    int(key): (versions.min_version, versions.max_version, versions.flexible_since)
     for key, versions in VERSIONS.items()
-    for version in range(versions.min_version, versions.max_version + 1)
 }
 
 
@@ -56,21 +53,22 @@ class UnsupportedVersion(ProtocolError):
         self.correlation_id = correlation_id
 
 
-class RequestHeader(NamedTuple):
-    """A decoded request header."""
+class RequestHeader:
+    """A decoded request header. `body_position` is the position of the request body in the frame."""
 
-    api_key: ApiKey
-    api_version: int
-    correlation_id: int
-    client_id: str | None
-    body_position: int
-    """Position of the request body in the frame."""
+    __slots__ = ("api_key", "api_version", "body_position", "client_id", "correlation_id")
+
+    def __init__(
+        self, api_key: int, api_version: int, correlation_id: int, client_id: str | None, body_position: int
+    ) -> None:
+        self.api_key = api_key
+        self.api_version = api_version
+        self.correlation_id = correlation_id
+        self.client_id = client_id
+        self.body_position = body_position
 
 
-_new_header: Final = tuple.__new__  # three times as fast as calling RequestHeader(...)
-
-
-def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeader:
+def decode_request_header(frame: memoryview) -> RequestHeader:
     """Decode a request header.
 
     Args:
@@ -83,27 +81,18 @@ def decode_request_header(frame: bytes | bytearray | memoryview) -> RequestHeade
         UnsupportedVersion: The API key or version is unknown.
         ProtocolError: The header is malformed.
     """
-    try:
-        api_key, api_version, correlation_id = _HEADER_THROUGH_CORRELATION_ID.unpack_from(frame)
-        key_and_is_flexible = _KNOWN_VERSIONS.get((api_key, api_version))
-        if key_and_is_flexible is None:
-            raise UnsupportedVersion(api_key, api_version, correlation_id)
-        client_id_length = _HEADER_THROUGH_CLIENT_ID_LENGTH.unpack_from(frame)[3]
-        position = _HEADER_THROUGH_CLIENT_ID_LENGTH.size
-        client_id = None
-        if client_id_length >= 0:
-            position += client_id_length
-            client_id = str(frame[_HEADER_THROUGH_CLIENT_ID_LENGTH.size : position], "utf-8")
-        if key_and_is_flexible[1]:
-            if frame[position]:
-                position = read_tags(frame, position, len(frame))[1]
-            else:
-                position += 1
-    except (IndexError, StructError, UnicodeDecodeError) as error:
-        raise ProtocolError(f"malformed request header: {error}") from error
-    if position > len(frame):
-        raise ProtocolError("truncated request header")
-    return _new_header(RequestHeader, (key_and_is_flexible[0], api_version, correlation_id, client_id, position))
+    reader = Reader(frame, 0, is_flexible=False)
+    api_key, version, correlation_id = reader.int16(), reader.int16(), reader.int32()
+    versions = _VERSIONS_BY_KEY.get(api_key)
+    if versions is None:
+        raise UnsupportedVersion(api_key, version, correlation_id)
+    min_version, max_version, flexible_since = versions
+    if not min_version <= version <= max_version:
+        raise UnsupportedVersion(api_key, version, correlation_id)
+    client_id = reader.nullable_string()
+    reader.is_flexible = version >= flexible_since
+    reader.skip_tags()
+    return RequestHeader(api_key, version, correlation_id, client_id, reader.position)
 
 
 def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:

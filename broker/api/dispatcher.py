@@ -168,19 +168,20 @@ class RequestDispatcher:
         """Handle one request. See `Dispatcher.execute`."""
         started_ns = self.monotonic_ns()
         try:
-            api_key, version, correlation_id, client_id, body_position = decode_request_header(frame)
+            header = decode_request_header(frame)
         except UnsupportedVersion as unsupported:
             return self._handle_unsupported_version(unsupported)
         except ProtocolError:
             self._stats.rejected_frames += 1
             raise
-        entry = self._routes.get(api_key)
+        version = header.api_version
+        entry = self._routes.get(header.api_key)
         if entry is None or not entry.route.supports(version):
-            return self._handle_unsupported_version(UnsupportedVersion(api_key, version, correlation_id))
+            return self._handle_unsupported_version(UnsupportedVersion(header.api_key, version, header.correlation_id))
         entry.stats.received_bytes += len(frame)
-        context.begin_request(entry.api_key, version, correlation_id, client_id or "")
+        context.begin_request(entry.api_key, version, header.correlation_id, header.client_id or "")
         try:
-            request = entry.codec.decode(frame, body_position, version)
+            request = entry.codec.decode(frame, header.body_position, version)
         except ProtocolError:
             entry.stats.malformed_count += 1
             raise

@@ -308,7 +308,7 @@ class Connection:
             self._resume()
         elif large_frame is not None:
             self.large_frame_received_bytes += received_bytes
-            if self.large_frame_received_bytes == len(large_frame):
+            if self.large_frame_received_bytes == len(large_frame):  # admitted by `_can_process` when it began
                 self.large_frame = None
                 self._process_frame(large_frame, self._resources.monotonic_ns() + TIME_SLICE_NS)
                 self._finish_iteration()
@@ -496,11 +496,15 @@ class Connection:
             return False
         if status is SendStatus.DRAINED:
             return True
-        if self._eof_received and status is not SendStatus.YIELDED:
+        if status is SendStatus.YIELDED:
+            self.last_active = self._resources.loop.time()
+            self._schedule_resume()
+            return False
+        if self._eof_received:
             self.close()  # the peer is no longer reading
             return False
         self._set_reading(False)
-        if status is not SendStatus.COLD:
+        if status is SendStatus.SOCKET_FULL:
             self._resources.loop.add_writer(self._socket, self._on_writable)
         else:
             self._page_load_task = self._resources.tasks.spawn(f"load-{self.id}", self._load_cold_region())

@@ -107,7 +107,7 @@ class SendQueue:
             while items:
                 if not self._send_buffers() and not self._send_region_chunk(items[0]):
                     return SendStatus.COLD
-                if items and monotonic_ns() >= deadline_ns:
+                if self.size_bytes > MAX_GATHER_BYTES and monotonic_ns() >= deadline_ns:
                     return SendStatus.YIELDED
         except (BlockingIOError, InterruptedError):
             return SendStatus.SOCKET_FULL

@@ -10,10 +10,12 @@ from types import ModuleType
 
 IMPORT_GC_THRESHOLDS = (10_000, 20, 100)
 """Thresholds during imports, whose objects are mostly long-lived. Disabling GC entirely would cost memory."""
-FULL_GC_THRESHOLD = 100
+YOUNG_GC_THRESHOLD = 20_000
+"""The generation 0 threshold. The default of 700 would scan the objects of a large request repeatedly."""
+FULL_GC_THRESHOLD = 15
 """The generation 2 threshold.
 
-With the default of 10, creating a few thousand partitions triggers several full collections of 100 ms or more each.
+With the default thresholds, creating a few thousand partitions triggers several full collections of 100 ms each.
 """
 GcGuard = Callable[[], AbstractContextManager[None]]
 """Creates a context manager to enter around work that allocates many short-lived objects."""
@@ -40,8 +42,7 @@ def freeze_startup_objects() -> None:
     """Exclude all live objects from future collections and enable the garbage collector."""
     gc.collect()
     gc.freeze()
-    threshold0, threshold1, _ = gc.get_threshold()
-    gc.set_threshold(threshold0, threshold1, FULL_GC_THRESHOLD)
+    gc.set_threshold(YOUNG_GC_THRESHOLD, 1, FULL_GC_THRESHOLD)
     gc.enable()
 
 

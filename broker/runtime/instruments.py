@@ -6,8 +6,6 @@ instead.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-
 LATENCY_BOUNDS_SECONDS = (
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
     *(5.0, 10.0, 30.0),
@@ -47,12 +45,16 @@ class Histogram:
         Args:
             value: The observed value, in the unit of the bucket bounds.
         """
-        self.counts[bisect_left(self.bounds, value)] += 1
-        self.total += value
+        self.observe_many(value, 1)
 
     def observe_many(self, value: float, count: int) -> None:
         """Record `count` observations of the same `value`."""
-        self.counts[bisect_left(self.bounds, value)] += count
+        bucket = 0
+        for bound in self.bounds:  # compiled, this is faster than calling bisect
+            if value <= bound:
+                break
+            bucket += 1
+        self.counts[bucket] += count
         self.total += value * count
 
     def add(self, other: Histogram) -> None:

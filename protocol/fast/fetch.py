@@ -9,8 +9,8 @@ from __future__ import annotations
 from struct import Struct
 from typing import Any, Final
 
+from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.codec.serde import decode
-from odradek.protocol.fast.buffers import UUID_SIZE, Reader
 from odradek.protocol.messages.fetch import EpochEndOffset, FetchRequest, LeaderIdAndEpoch, NodeEndpoint
 from odradek.protocol.records.varint import encode_uvarint
 

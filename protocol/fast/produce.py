@@ -10,7 +10,7 @@ from struct import Struct
 from typing import Any, Final
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.fast.buffers import UUID_SIZE, Reader
+from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.headers import encode_response_frame
 from odradek.protocol.messages.produce import (
     NodeEndpoint,

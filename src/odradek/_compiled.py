@@ -48,7 +48,7 @@ MODULES = (
     "odradek.broker.quota.rates",
     "odradek.broker.runtime.instruments",
     "odradek.broker.runtime.tasks",
-    "odradek.protocol.fast.buffers",
+    "odradek.protocol.codec.reader",
     "odradek.protocol.fast.fetch",
     "odradek.protocol.fast.produce",
     "odradek.protocol.headers",

@@ -7,7 +7,6 @@ Source: Kafka's ProducerStateManager, ProducerAppendInfo, ProducerStateEntry; KI
 """
 
 import logging
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -104,7 +103,7 @@ class ProducerStateEntry:
         self.coordinator_epoch = coordinator_epoch
         self.last_timestamp = last_timestamp
         self.current_txn_first_offset = current_txn_first_offset
-        self.batches: deque[BatchMetadata] = deque(maxlen=BATCHES_TO_RETAIN)
+        self.batches: list[BatchMetadata] = []  # the last BATCHES_TO_RETAIN, oldest first
 
     @property
     def last_sequence(self) -> int:
@@ -332,6 +331,8 @@ class ProducerStateManager:
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)
         last_sequence = (first_sequence + last_offset_delta) & MAX_SEQUENCE if first_sequence >= 0 else first_sequence
+        if len(entry.batches) == BATCHES_TO_RETAIN:
+            del entry.batches[0]
         entry.batches.append(
             _new_tuple(
                 BatchMetadata,

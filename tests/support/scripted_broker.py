@@ -110,12 +110,12 @@ class ScriptedBroker:
 
     def _handle(self, frame: bytes) -> bytes | None:
         try:
-            header = decode_request_header(frame)
+            header = decode_request_header(memoryview(frame))
         except UnsupportedVersion as error:
             body = encode_bytes(ApiVersionsResponse(error_code=35), 0)
             return self._add_size_prefix(struct.pack(">i", error.correlation_id) + body)
         message = decode(REQUESTS[header.api_key], header.api_version, frame, header.body_position)
-        self.received.append(ReceivedRequest(header.api_key, header.api_version, message))
+        self.received.append(ReceivedRequest(ApiKey(header.api_key), header.api_version, message))
         response = self.handlers[header.api_key](message)
         if response is DISCONNECT:
             return None

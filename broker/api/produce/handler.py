@@ -11,7 +11,8 @@
 - Each partition succeeds or fails independently.
 
 Batches are appended in request order, and a large request yields to the event loop between batches. They are validated
-on the event loop until one is too expensive for that. That batch and the rest are validated in one executor call.
+on the event loop until one is too expensive for that, or until the time slice ends before a large compressed batch.
+That batch and the rest are validated in one executor call.
 
 See KafkaApis.handleProduceRequest.
 """
@@ -19,7 +20,7 @@ See KafkaApis.handleProduceRequest.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -54,7 +55,7 @@ from odradek.protocol.messages.produce import (
     NodeEndpoint,
     PartitionProduceResponse,
 )
-from odradek.protocol.records.batch import HEADER, MAGIC_V2, header_from_fields
+from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, CODEC_MASK, HEADER, MAGIC_V2, header_from_fields
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import InvalidRecord, RecordValidationError, StorageError
 from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, validate
@@ -67,6 +68,11 @@ INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 MAX_EXECUTOR_CALL_NS: Final = 250_000_000
 MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
+MIN_OFFLOADED_BYTES: Final = 16 * 1024
+"""Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
+
+ProduceResult = ProduceCall | DelayedProduce | None
+"""The request with its results, an operation that delivers it later, or None for acks=0."""
 
 
 class _Append:
@@ -84,6 +90,31 @@ class _Append:
         self.config = partition.log.config
         self.guard: VerificationGuard | None = None
         self.validation: ValidatedBatch | StorageError | None = None
+
+
+class _Progress:
+    """The state of a request while its batches are appended.
+
+    `position` is the index of the next element of `appends`, and `admitted_position` that of the last one to wait in a
+    partition's append queue. `pending` collects the appends that cannot be acknowledged yet.
+    """
+
+    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position")
+
+    def __init__(self, call: ProduceCall, context: RequestContext, appends: list[_Append]) -> None:
+        self.call = call
+        self.context = context
+        self.appends = appends
+        self.position = 0
+        self.admitted_position = -1
+        self.pending: dict[Partition, PendingAppends] = {}
+
+    def retain_records(self) -> None:
+        """Make the remaining records outlive a suspension, by copying them if they are in a shared buffer."""
+        if not self.context.owns_frame:
+            self.context.owns_frame = True
+            for append in self.appends[self.position :]:
+                append.records = memoryview(bytearray(append.records))
 
 
 class ProduceApi:
@@ -124,29 +155,49 @@ class ProduceApi:
         codec = RouteCodec(decode_produce_request, encode_produce_response, collect_produce_error_codes)
         return (Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, reject_below_version=3, is_pipelined=True),)
 
-    async def produce(self, call: ProduceCall, context: RequestContext) -> ProduceCall | DelayedProduce | None:
+    def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.
 
         Returns:
-            `call` with its results, an operation that delivers it later, or None for acks=0.
+            The result, or a coroutine if an append has to wait. Always creating one would slow small requests by 10%.
         """
         context.continues_after_disconnect = True
-        appends = self._resolve_partitions(call, context)
-        if call.transactional_id is not None:
-            appends = await self._verify_transaction(call, appends, context)
-        pending: dict[Partition, PendingAppends] = {}
-        for position, append in enumerate(appends):
-            if position and self._monotonic_ns() >= context.time_slice_end_ns:
-                _retain_records(appends, position, context)
-                await asyncio.sleep(0)
-                context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS
-            if append.validation is None and not _try_validate(append, context.api_version, self._now_ms(), True):
-                _retain_records(appends, position, context)
-                await self._executors.run_cpu(partial(self._validate_all, appends[position:], context.api_version))
-            if not append.partition.durability.has_append_capacity:
-                _retain_records(appends, position, context)
-                await append.partition.durability.wait_for_append_capacity()
-            self._append(call, append, pending, context)
+        progress = _Progress(call, context, self._resolve_partitions(call, context))
+        wait = self._advance(progress) if call.transactional_id is None else self._verify_transaction(progress)
+        return self._finish(progress) if wait is None else self._resume(progress, wait)
+
+    def _advance(self, progress: _Progress) -> Awaitable[None] | None:
+        """Append batches until all are done or one has to wait. Return None, or what to wait for."""
+        appends, context = progress.appends, progress.context
+        first_position, now_ms = progress.position, self._now_ms()
+        while progress.position < len(appends):
+            append = appends[progress.position]
+            must_yield = progress.position > first_position and self._monotonic_ns() >= context.time_slice_end_ns
+            if must_yield and (append.validation is not None or not _is_worth_offloading(append)):
+                return asyncio.sleep(0)
+            if append.validation is None and (
+                must_yield or not _try_validate(append, context.api_version, now_ms, True)
+            ):
+                remaining = appends[progress.position :]
+                return self._executors.run_cpu(partial(self._validate_all, remaining, context.api_version))
+            durability = append.partition.durability
+            if not durability.has_append_capacity and progress.admitted_position != progress.position:
+                progress.admitted_position = progress.position
+                return durability.wait_for_append_capacity()
+            self._append(progress.call, append, progress.pending, context)
+            progress.position += 1
+        return None
+
+    async def _resume(self, progress: _Progress, wait: Awaitable[None] | None) -> ProduceResult:
+        progress.retain_records()
+        while wait is not None:
+            await wait
+            progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS
+            wait = self._advance(progress)
+        return self._finish(progress)
+
+    def _finish(self, progress: _Progress) -> ProduceResult:
+        call, context, pending = progress.call, progress.context, progress.pending
         if context.request_quotas is not None:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:
@@ -185,10 +236,9 @@ class ProduceApi:
                 self._reject_batch(call, context, batch, failure)
         return appends
 
-    async def _verify_transaction(
-        self, call: ProduceCall, appends: list[_Append], context: RequestContext
-    ) -> list[_Append]:
-        """Verify the partitions that are new to the transaction (KIP-890), and return the accepted appends."""
+    async def _verify_transaction(self, progress: _Progress) -> None:
+        """Verify the partitions that are new to the transaction (KIP-890), and drop the rejected appends."""
+        call, context, appends = progress.call, progress.context, progress.appends
         operation = get_transaction_supported_operation(context.api_version)
         producer: TransactionalProducer | None = None
         first_sequences: dict[TopicPartition, int] = {}
@@ -203,12 +253,12 @@ class ProduceApi:
                 producer = TransactionalProducer(transactional_id, header.producer_id, header.producer_epoch, operation)
             elif header.producer_id != producer.producer_id or header.producer_epoch != producer.producer_epoch:
                 message = "All transactional batches of a request must come from one producer."
-                return _reject_request(call, ErrorCode.INVALID_PRODUCER_ID_MAPPING, message)
+                progress.appends = _reject_request(call, ErrorCode.INVALID_PRODUCER_ID_MAPPING, message)
+                return
             if self._verifier.needs_verification(producer, append.partition):
                 first_sequences.setdefault(append.partition.tp, header.base_sequence)
         if producer is None or not first_sequences:
-            return appends
-        _retain_records(appends, 0, context)
+            return
         results = await self._verifier.verify(producer, first_sequences)
         for append in appends:
             result = results.get(append.partition.tp)
@@ -216,7 +266,7 @@ class ProduceApi:
                 _set_error(append.batch, *map_verification_error(result, operation))
             else:
                 append.guard = result
-        return [append for append in appends if append.batch.error is None]
+        progress.appends = [append for append in appends if append.batch.error is None]
 
     def _validate_all(self, appends: list[_Append], version: int) -> None:
         """Validate batches in an executor thread, while their handler waits. Validates at least the first."""
@@ -296,12 +346,9 @@ def _try_validate(append: _Append, version: int, now_ms: int, inline: bool) -> b
     return True
 
 
-def _retain_records(appends: list[_Append], start: int, context: RequestContext) -> None:
-    """Make the records of `appends[start:]` outlive a suspension, by copying them if they are in a shared buffer."""
-    if not context.owns_frame:
-        context.owns_frame = True
-        for append in appends[start:]:
-            append.records = memoryview(bytearray(append.records))
+def _is_worth_offloading(append: _Append) -> bool:
+    records = append.records
+    return len(records) >= MIN_OFFLOADED_BYTES and bool(records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK)
 
 
 def _reject_request(call: ProduceCall, code: ErrorCode, message: str) -> list[_Append]:

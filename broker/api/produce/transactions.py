@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from odradek.broker.partition.transactions import TransactionSupportedOperation
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.records.batch import HEADER_SIZE, TRANSACTIONAL_BIT
+from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, HEADER_SIZE, TRANSACTIONAL_BIT
 
 FIRST_VERSION_WITH_ABORTABLE_ERROR = 11
 FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION = 12
-
-ATTRIBUTES_LOW_BYTE_OFFSET = 22
 
 
 _RETRIABLE_COORDINATOR_ERRORS = frozenset(

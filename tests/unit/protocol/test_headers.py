@@ -6,7 +6,7 @@ import pytest
 
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.headers import RequestHeader, UnsupportedVersion, decode_request_header, encode_response_header
+from odradek.protocol.headers import UnsupportedVersion, decode_request_header, encode_response_header
 
 START = struct.Struct(">hhi")
 
@@ -18,7 +18,12 @@ def header(api_key: int, version: int, rest: bytes) -> bytes:
 def test_header_v1_holds_a_client_id_and_no_tags() -> None:
     frame = header(ApiKey.METADATA, 8, b"\0\x03abc") + b"body"
     decoded = decode_request_header(memoryview(frame))
-    assert decoded == RequestHeader(ApiKey.METADATA, 8, 7, "abc", len(frame) - len(b"body"))
+    assert (decoded.api_key, decoded.api_version, decoded.correlation_id, decoded.client_id) == (
+        ApiKey.METADATA,
+        8,
+        7,
+        "abc",
+    )
     assert frame[decoded.body_position :] == b"body"
 
 
@@ -41,7 +46,7 @@ def test_null_client_id_and_unknown_tags_are_accepted() -> None:
 @pytest.mark.parametrize("tags", [b"\x02\x01\x00\x01\x00", b"\x02\x02\x00\x01\x00", b"\xff\xff\x7f", b"\x01\x00\x05x"])
 def test_tags_out_of_order_or_beyond_the_frame_are_malformed(tags: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_request_header(header(ApiKey.METADATA, 12, b"\xff\xff" + tags))
+        decode_request_header(memoryview(header(ApiKey.METADATA, 12, b"\xff\xff" + tags)))
 
 
 def test_truncated_header_is_rejected() -> None:
@@ -53,7 +58,7 @@ def test_truncated_header_is_rejected() -> None:
 
 def test_a_client_id_that_is_not_utf8_is_malformed() -> None:
     with pytest.raises(ProtocolError):
-        decode_request_header(header(ApiKey.METADATA, 8, b"\0\x01\xff"))
+        decode_request_header(memoryview(header(ApiKey.METADATA, 8, b"\0\x01\xff")))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +74,7 @@ def test_a_client_id_that_is_not_utf8_is_malformed() -> None:
 )
 def test_unknown_api_or_version_raises_unsupported_version(api_key: int, version: int) -> None:
     with pytest.raises(UnsupportedVersion) as raised:
-        decode_request_header(header(api_key, version, b"\xde\xad\xbe"))
+        decode_request_header(memoryview(header(api_key, version, b"\xde\xad\xbe")))
     assert (raised.value.api_key, raised.value.api_version, raised.value.correlation_id) == (api_key, version, 7)
 
 

@@ -1,4 +1,4 @@
-"""Reads Kafka's primitive types for the specialised Produce and Fetch codecs.
+"""Reads Kafka's primitive types for request headers and the specialised Produce and Fetch codecs.
 
 The limits and errors are those of the declared codec (`protocol/codec/primitives.py`).
 """
