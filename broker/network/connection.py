@@ -2,7 +2,7 @@
 
 - Small frames are processed in place in a buffer shared by all connections, so an idle connection needs no buffer. A
   large frame gets a dedicated buffer.
-- A connection processes requests for one time slice, and then continues in the next event loop iteration.
+- A connection processes requests for one time slice, and then waits for its turn in the run queue.
 - While a request is pending (such as a delayed fetch or JoinGroup) or the connection is muted by a quota, later
   requests are buffered up to a limit. The socket is still read in the meantime, so that a disconnect is detected.
 - Produce is pipelined: once a request has appended its batches and only its response is delayed, later Produce requests
@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol
 
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
@@ -52,6 +53,8 @@ MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 """Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
+_MAX_POLLED_WHILE_QUEUED: Final = 4
+"""While the run queue is this short, ignoring a readable socket is cheaper than unregistering it."""
 _API_KEY_BYTES: Final = 2
 _EMPTY: Final = memoryview(b"")
 
@@ -156,6 +159,7 @@ class ConnectionResources:
         "monotonic_ns",
         "on_close",
         "page_loader",
+        "run_queue",
         "shared_buffer",
         "tasks",
     )
@@ -171,6 +175,7 @@ class ConnectionResources:
         self.loop = asyncio.get_running_loop()
         self.shared_buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
         self.buffer_pool: list[mmap.mmap] = []
+        self.run_queue = get_run_queue()
         self.dispatcher = dispatcher
         self.tasks = tasks
         self.max_frame_bytes = max_frame_bytes
@@ -288,7 +293,9 @@ class Connection:
 
     def _on_readable(self) -> None:
         if self._is_resume_scheduled:
-            return  # one time slice per event loop iteration
+            if len(self._resources.run_queue) > _MAX_POLLED_WHILE_QUEUED:
+                self._set_reading(False)
+            return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)
         if large_frame is not None:
@@ -308,10 +315,8 @@ class Connection:
             self._resume()
         elif large_frame is not None:
             self.large_frame_received_bytes += received_bytes
-            if self.large_frame_received_bytes == len(large_frame):  # admitted by `_can_process` when it began
-                self.large_frame = None
-                self._process_frame(large_frame, self._resources.monotonic_ns() + TIME_SLICE_NS)
-                self._finish_iteration()
+            if self.large_frame_received_bytes == len(large_frame):
+                self._schedule_resume()
         else:
             if buffered_bytes:
                 shared_buffer[:buffered_bytes] = self.recv_buffer
@@ -445,17 +450,26 @@ class Connection:
         if pending or self.recv_buffer:
             # One flush usually completes several pipelined requests, whose responses then share a system call. Buffered
             # requests get a new time slice, because the one that has just finished may have used up the current one.
-            self._schedule_resume()
+            self._schedule_resume(skip_queue=True)
         if not pending:
             self._finish_iteration()
 
-    def _schedule_resume(self) -> None:
-        if not self._is_resume_scheduled:
-            self._is_resume_scheduled = True
+    def _schedule_resume(self, *, skip_queue: bool = False) -> None:
+        """Continue at this connection's turn, or in the next event loop iteration. Nothing is received until then."""
+        if self._is_resume_scheduled:
+            return
+        self._is_resume_scheduled = True
+        if skip_queue:
             self._resources.loop.call_soon(self._on_scheduled_resume)
+        else:
+            self._resources.run_queue.add(self._on_scheduled_resume)
 
     def _on_scheduled_resume(self) -> None:
         self._is_resume_scheduled = False
+        large_frame = self.large_frame
+        if large_frame is not None and self.large_frame_received_bytes == len(large_frame):
+            self.large_frame = None  # `_can_process` admitted it when it began
+            self._process_frame(large_frame, self._resources.monotonic_ns() + TIME_SLICE_NS)
         self._resume()
 
     def _resume(self) -> None:

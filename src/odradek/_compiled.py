@@ -40,6 +40,7 @@ MODULES = (
     "odradek.broker.coordinator.runtime.replay",
     "odradek.broker.network.connection",
     "odradek.broker.network.route",
+    "odradek.broker.network.run_queue",
     "odradek.broker.network.send_queue",
     "odradek.broker.partition.durability",
     "odradek.broker.partition.manager",

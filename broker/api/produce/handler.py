@@ -34,6 +34,7 @@ from odradek.broker.api.produce.transactions import (
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
+from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.errors import PartitionError, UnknownPartition, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
@@ -96,10 +97,11 @@ class _Progress:
     """The state of a request while its batches are appended.
 
     `position` is the index of the next element of `appends`, and `admitted_position` that of the last one to wait in a
-    partition's append queue. `pending` collects the appends that cannot be acknowledged yet.
+    partition's append queue. `pending` collects the appends that cannot be acknowledged yet. `wait` is what
+    must be awaited before the next append.
     """
 
-    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position")
+    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position", "wait")
 
     def __init__(self, call: ProduceCall, context: RequestContext, appends: list[_Append]) -> None:
         self.call = call
@@ -107,6 +109,7 @@ class _Progress:
         self.appends = appends
         self.position = 0
         self.admitted_position = -1
+        self.wait: Callable[[], Awaitable[None]] | None = None
         self.pending: dict[Partition, PendingAppends] = {}
 
     def retain_records(self) -> None:
@@ -148,6 +151,7 @@ class ProduceApi:
         self._internal_topics = internal_topics
         self._now_ms = clock.now_ms
         self._monotonic_ns = clock.monotonic_ns
+        self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
 
     def routes(self) -> tuple[Route, ...]:
@@ -163,37 +167,59 @@ class ProduceApi:
         """
         context.continues_after_disconnect = True
         progress = _Progress(call, context, self._resolve_partitions(call, context))
-        wait = self._advance(progress) if call.transactional_id is None else self._verify_transaction(progress)
-        return self._finish(progress) if wait is None else self._resume(progress, wait)
+        if call.transactional_id is None:
+            self._advance(progress)
+        else:
+            progress.wait = partial(self._verify_transaction, progress)
+        if progress.wait is None and progress.position == len(progress.appends):
+            return self._finish(progress)
+        return self._resume(progress)
 
-    def _advance(self, progress: _Progress) -> Awaitable[None] | None:
-        """Append batches until all are done or one has to wait. Return None, or what to wait for."""
+    def _advance(self, progress: _Progress) -> bool:
+        """Append batches until all are done, one has to wait or the time slice ends. Return True in the last case."""
         appends, context = progress.appends, progress.context
-        first_position, now_ms = progress.position, self._now_ms()
+        first_position, now_ms, version = progress.position, self._now_ms(), context.api_version
         while progress.position < len(appends):
             append = appends[progress.position]
             must_yield = progress.position > first_position and self._monotonic_ns() >= context.time_slice_end_ns
             if must_yield and (append.validation is not None or not _is_worth_offloading(append)):
-                return asyncio.sleep(0)
-            if append.validation is None and (
-                must_yield or not _try_validate(append, context.api_version, now_ms, True)
-            ):
-                remaining = appends[progress.position :]
-                return self._executors.run_cpu(partial(self._validate_all, remaining, context.api_version))
+                return True
+            if append.validation is None and (must_yield or not _try_validate(append, version, now_ms, inline=True)):
+                validate_rest = partial(self._validate_all, appends[progress.position :], version)
+                progress.wait = partial(self._executors.run_cpu, validate_rest)
+                break
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
                 progress.admitted_position = progress.position
-                return durability.wait_for_append_capacity()
+                progress.wait = durability.wait_for_append_capacity
+                break
             self._append(progress.call, append, progress.pending, context)
             progress.position += 1
-        return None
+        return False
 
-    async def _resume(self, progress: _Progress, wait: Awaitable[None] | None) -> ProduceResult:
+    def _run_time_slice(self, progress: _Progress) -> bool:
+        progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS
+        return self._advance(progress)
+
+    def _run_queued_time_slice(self, progress: _Progress) -> bool:
+        """Run a time slice outside the handler's task, whose request quota timer is paused."""
+        quotas = progress.context.request_quotas
+        if quotas is not None:
+            quotas.resume_timer()
+        has_more = self._run_time_slice(progress)
+        if quotas is not None:
+            quotas.pause_timer()
+        return has_more
+
+    async def _resume(self, progress: _Progress) -> ProduceResult:
         progress.retain_records()
-        while wait is not None:
-            await wait
-            progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS
-            wait = self._advance(progress)
+        while progress.wait is not None or progress.position < len(progress.appends):
+            wait, progress.wait = progress.wait, None
+            if wait is None:
+                await self._run_queue.repeat(partial(self._run_queued_time_slice, progress))
+            else:
+                await wait()
+                self._run_time_slice(progress)  # immediately, as the append queue requires
         return self._finish(progress)
 
     def _finish(self, progress: _Progress) -> ProduceResult:
@@ -273,7 +299,7 @@ class ProduceApi:
         deadline_ns = self._monotonic_ns() + MAX_EXECUTOR_CALL_NS
         recompressed_bytes = 0
         for append in appends:
-            _try_validate(append, version, self._now_ms(), False)
+            _try_validate(append, version, self._now_ms(), inline=False)
             if isinstance(append.validation, ValidatedBatch) and append.validation.buffer is not None:
                 recompressed_bytes += len(append.validation.buffer)
             if recompressed_bytes >= MAX_RECOMPRESSED_BYTES or self._monotonic_ns() >= deadline_ns:
@@ -332,7 +358,7 @@ class ProduceApi:
             call.node_endpoints = self._leader_hints.build_node_endpoints(leader_ids, NodeEndpoint, context)
 
 
-def _try_validate(append: _Append, version: int, now_ms: int, inline: bool) -> bool:
+def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool) -> bool:
     """Set `append.validation`, or return False if `inline` is set and the batch is too expensive for the event loop."""
     try:
         append.validation = validate(
