@@ -75,7 +75,10 @@ def main(arguments: list[str] | None = None) -> int:
         OdradekUnderTest.checkout = options.checkout.resolve()
     _prepare_process()
     all_results = stored.load(options.results)
-    with tempfile.TemporaryDirectory(prefix="odradek-bench-kafka-", dir=options.directory) as name:
+    with (
+        machine.keep_free_memory_backed(options.scale),
+        tempfile.TemporaryDirectory(prefix="odradek-bench-kafka-", dir=options.directory) as name,
+    ):
         run_results = _measure(options, Path(name), all_results)
     print(render.table(run_results))
     _write_document(all_results, options.document, allow_missing=options.partial)

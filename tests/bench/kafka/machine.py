@@ -1,5 +1,6 @@
 """Describes the hardware and software environment of a benchmark run."""
 
+import mmap
 import os
 import platform
 import re
@@ -24,6 +25,21 @@ def describe_environment(directory: Path) -> dict[str, str]:
         "Java": _java(),
         "Apache Kafka": _kafka(),
     }
+
+
+def keep_free_memory_backed(scale: float) -> mmap.mmap:
+    """Keep a quarter of the memory (times `scale`, at most 6 GiB) free but backed by the hypervisor until closed.
+
+    A virtual machine with free page reporting returns free 2 MiB blocks to its host. Writing to the page cache then
+    costs host page faults, which can double either broker's CPU time from one run to the next. Holding one page of each
+    block prevents this.
+    """
+    block = 2 << 20
+    size = min(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE // 4, 6 << 30) * min(scale, 1.0)
+    memory = mmap.mmap(-1, (int(size) // block + 1) * block, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE)
+    for start in range(0, len(memory), block):
+        memory.madvise(mmap.MADV_DONTNEED, start + mmap.PAGESIZE, block - mmap.PAGESIZE)
+    return memory
 
 
 def commit(checkout: Path | None = None) -> str:
