@@ -138,8 +138,8 @@ class Reader:
         """Skip the tagged fields that end a struct in a flexible version, and return whether there were any."""
         if not self.is_flexible:
             return False
-        index = self._advance(1)
-        if not self._window[index]:
+        self.position += 1
+        if self.position <= self._size and not self._frame[self.position - 1]:  # not worth moving the window
             return False
         try:
             fields, self.position = read_tags(self._frame, self.position - 1, self._size)

@@ -91,7 +91,7 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
         # Extrapolating from each record bounds the total, and usually decides at the first record.
         if inline and count * (1 + header_count) > MAX_INLINE_ITEMS:
             raise InlineLimitExceeded
-        for _ in range(header_count):
+        for _header in range(header_count):  # mypyc would box `_`
             length, position = read_varint(data, position)
             if length < 0:
                 raise InvalidBatch(f"record {index} has a header without a key")

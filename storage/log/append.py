@@ -20,7 +20,7 @@ Source: Kafka's UnifiedLog.append, LocalLog.roll.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import (
@@ -71,7 +71,6 @@ NO_LIMIT: Final = 1 << 62
 _CLIENT: Final = AppendOrigin.CLIENT
 _RAFT: Final = AppendOrigin.RAFT
 _REPLICATION: Final = AppendOrigin.REPLICATION
-_new_tuple: Final = tuple.__new__
 
 
 class BatchSet:
@@ -192,14 +191,19 @@ class BatchSet:
         return position
 
 
-class AppendResult(NamedTuple):
+class AppendResult:
     """The inclusive offset range of an append. For a duplicate, the range of the original batch."""
 
-    base_offset: int
-    last_offset: int
-    log_append_time_ms: int
-    log_start_offset: int
-    is_duplicate: bool
+    __slots__ = ("base_offset", "is_duplicate", "last_offset", "log_append_time_ms", "log_start_offset")
+
+    def __init__(
+        self, base_offset: int, last_offset: int, log_append_time_ms: int, log_start_offset: int, is_duplicate: bool
+    ) -> None:
+        self.base_offset = base_offset
+        self.last_offset = last_offset
+        self.log_append_time_ms = log_append_time_ms
+        self.log_start_offset = log_start_offset
+        self.is_duplicate = is_duplicate
 
 
 def should_roll(
@@ -342,7 +346,7 @@ class LogAppender:
         if segment_size + size >= segment.writeback_threshold:
             state.on_writeback_due()
         append_time = max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
-        return _new_tuple(AppendResult, (base_offset, last_offset, append_time, offsets.log_start_offset, False))
+        return AppendResult(base_offset, last_offset, append_time, offsets.log_start_offset, is_duplicate=False)
 
     def append_batches(self, records: Buffer, *, leader_epoch: int, origin: AppendOrigin) -> AppendResult:
         """Append multiple metadata log batches, or replicated batches with their offsets preserved.
