@@ -21,7 +21,7 @@ import pytest
 
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
-from tests.crash.disk_faults import FAIL_SYNC, FAIL_WRITE, SEGMENT, STALL_SYNC, SYNCED_SIZES, TOPIC
+from tests.crash.faulty_disk_broker import FAIL_SYNC, FAIL_WRITE, SEGMENT, STALL_SYNC, SYNCED_SIZES, TOPIC
 from tests.support import batches
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.history.checker import find_anomalies
@@ -36,10 +36,10 @@ IN_FLIGHT = 5
 
 
 class FaultyBroker(BrokerProcess):
-    """A broker with the faults of tests.crash.disk_faults."""
+    """A broker with the faults of tests.crash.faulty_disk_broker."""
 
     def command(self) -> list[str]:
-        return [sys.executable, "-m", "tests.crash.disk_faults", "serve", str(self.properties_path)]
+        return [sys.executable, "-m", "tests.crash.faulty_disk_broker", "serve", str(self.properties_path)]
 
     def connect(self) -> RawClient:
         return RawClient((self.host, self.port))
