@@ -1,4 +1,4 @@
-"""Measures compaction throughput in MB/s for a log with eight records per key."""
+"""Measures compaction throughput in MB/s."""
 
 import functools
 import os
@@ -17,7 +17,7 @@ PROPERTIES = {"log.cleaner.backoff.ms": "100"}
 LOG_BYTES = 256 * MEBIBYTE
 BATCH_RECORDS = 900
 RECORDS_PER_KEY = 8
-VARIED_KEYS = 125_000
+VARIED_RECORDS = 1_000_000
 VARIED_BATCH_RECORDS = 200
 PRODUCE_VERSION = 9
 TIMEOUT_S = 120.0
@@ -35,20 +35,20 @@ def run(session: Session, name: str) -> None:
     _measure(session, name, batches * RECORDS_PER_KEY, len(batches) * RECORDS_PER_KEY * BATCH_RECORDS, name)
 
 
-def run_varied(session: Session, name: str) -> None:
+def run_varied(session: Session, name: str, records_per_key: int = RECORDS_PER_KEY) -> None:
     """Compact varied records whose keys are in random order, so that batches must be rewritten."""
-    keys = session.scaled(VARIED_KEYS)
+    keys = session.scaled(VARIED_RECORDS // records_per_key)
     topic = f"{name}-{time.monotonic_ns()}"  # the cleaner checkpoint may still list an earlier round's topic
-    _measure(session, name, _varied_batches(keys), keys * RECORDS_PER_KEY, topic)
+    _measure(session, name, _varied_batches(keys, records_per_key), keys * records_per_key, topic, records_per_key)
     session.delete_topic(topic)
 
 
 @functools.cache
-def _varied_batches(keys: int) -> list[bytes]:
+def _varied_batches(keys: int, records_per_key: int) -> list[bytes]:
     records = [
         (record.key, record.value, [(name.decode(), value) for name, value in record.headers])
         for record in generate(keys)
-    ] * RECORDS_PER_KEY
+    ] * records_per_key
     random.Random(0).shuffle(records)
     return [
         bytes(build_batch(records[first : first + VARIED_BATCH_RECORDS], timestamp=int(time.time() * 1000)))
@@ -56,7 +56,9 @@ def _varied_batches(keys: int) -> list[bytes]:
     ]
 
 
-def _measure(session: Session, name: str, batches: list[bytes], records: int, topic: str) -> None:
+def _measure(
+    session: Session, name: str, batches: list[bytes], records: int, topic: str, records_per_key: int = RECORDS_PER_KEY
+) -> None:
     """Fill and roll a log, lower min.cleanable.dirty.ratio to trigger compaction, and time the compaction."""
     config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "1.0"}
     session.client.create_topic(topic, **config)
@@ -76,7 +78,7 @@ def _measure(session: Session, name: str, batches: list[bytes], records: int, to
     seconds = time.perf_counter() - started
     session.add_sample(name, size / 1e6 / seconds)
     session.add_cpu_sample(name, session.cpu_seconds() - before, records)
-    _check(session, topic, size)
+    _check(session, topic, size // records_per_key)
 
 
 def _fill(session: Session, topic: str, batches: list[bytes], records: int) -> None:
@@ -99,14 +101,14 @@ def _fill(session: Session, topic: str, batches: list[bytes], records: int) -> N
     eventually(roll, what="a new segment")
 
 
-def _check(session: Session, topic: str, size: int) -> None:
-    """Wait until the log has shrunk to about 1/8 of its original size."""
+def _check(session: Session, topic: str, expected_size: int) -> None:
+    """Wait until the log has shrunk to about the expected size."""
 
     def is_compacted() -> bool:
         files = (session.broker.data_directory / f"{topic}-0").glob("*.log")
-        return sum(path.stat().st_size for path in files) < size / RECORDS_PER_KEY * 1.1
+        return sum(path.stat().st_size for path in files) < expected_size * 1.1
 
-    eventually(is_compacted, what="compaction to 1/8 of the log size")
+    eventually(is_compacted, what="compaction to the expected size")
 
 
 def _set_topic_config(client: RawClient, topic: str, name: str, value: str) -> None:

@@ -162,7 +162,12 @@ DISK = Section(
         _lower_is_better("clean-stop", "clean shutdown, with produced data", "s"),
         _lower_is_better("clean-start", "clean restart, with produced data", "s"),
         _higher_is_better("compaction", "compaction of 256 MiB, 1/8 retained", "MB/s"),
-        _higher_is_better("varied-compaction", "compaction of a million varied records", "MB/s", 1.0, 1.5),
+        _higher_is_better(
+            "varied-compaction", "compaction of a million varied records, 125,000 keys", "MB/s", 1.0, 1.5
+        ),
+        _higher_is_better(
+            "many-keys-compaction", "compaction of a million varied records, 500,000 keys", "MB/s", 1.0, 1.5
+        ),
         _lower_is_better("offsets-load", "time to restart and load a million offset commits", "s", 1.0, 1 / 1.5),
     ),
 )

@@ -10,7 +10,7 @@ from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC_METRICS, Row
 
 REAL_CLIENTS = [name for name, workload in traffic.WORKLOADS.items() if not workload.is_replay]
-_SINGLE_ROWS = ("varied-compaction", "offsets-load", "bare-produce-2", "bare-produce-3")
+_SINGLE_ROWS = ("varied-compaction", "many-keys-compaction", "offsets-load", "bare-produce-2", "bare-produce-3")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -48,14 +48,18 @@ class PairedSessionType:
 
 
 def _warm_up_cleaner(session: Session, selected: list[str]) -> None:
-    if "varied-compaction" in selected:
+    if any(name.endswith("compaction") for name in selected):
         compaction.run_varied(session, "warm-up")
 
 
 PAIRED_SESSION_TYPES = {
     "traffic": PairedSessionType(dict.fromkeys(traffic.WORKLOADS, traffic.run), traffic.PROPERTIES, traffic.warm_up),
     "maintenance": PairedSessionType(
-        {"varied-compaction": compaction.run_varied, "offsets-load": offsets.run},
+        {
+            "varied-compaction": compaction.run_varied,
+            "many-keys-compaction": lambda session, name: compaction.run_varied(session, name, records_per_key=2),
+            "offsets-load": offsets.run,
+        },
         {**traffic.PROPERTIES, **compaction.PROPERTIES},
         _warm_up_cleaner,
     ),
