@@ -514,9 +514,6 @@ class Connection:
             self.last_active = self._resources.loop.time()
             self._schedule_resume()
             return False
-        if self._eof_received:
-            self.close()  # the peer is no longer reading
-            return False
         self._set_reading(False)
         if status is SendStatus.SOCKET_FULL:
             self._resources.loop.add_writer(self._socket, self._on_writable)

@@ -145,6 +145,8 @@ class DelayedFetch(DelayedOperation):
             raise
         if response is not None:
             return response
+        # A fetch that only needs more time slices still responds to a client that has half-closed its connection.
+        self._context.continues_after_disconnect = self._reader.can_respond() or not self._may_wait
         self._purgatory.add(self, max(0, self._request.max_wait_ms))
         return self
 

@@ -539,3 +539,16 @@ async def test_region_that_becomes_cached_during_its_load_is_sent(
     assert (await peer.receive(116))[8:] == peer.echo.regions[0].content + frame(b"poll")
     await peer.tasks.join()
     assert not caplog.records
+
+
+async def test_response_after_eof_waits_for_a_full_socket(peer: Peer) -> None:
+    large = b"write" + bytes(900_000)
+    await peer.send(frame(large))
+    await peer.wait_until(lambda: bool(peer.echo.gates))
+    peer.client_socket.shutdown(socket.SHUT_WR)
+    await peer.wait_until(lambda: peer.connection._eof_received)
+    peer.echo.gates[large].set_result(None)
+    await peer.wait_until(lambda: not peer.connection.pending)
+    assert peer.connection.send_queue
+    assert await peer.receive(4 + len(large)) == frame(large)
+    await peer.wait_until(lambda: peer.connection.closed)
