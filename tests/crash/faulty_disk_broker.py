@@ -1,7 +1,7 @@
 """Runs a broker whose segment writes and fsyncs for one topic can be stalled or failed.
 
-Usage: `python -m tests.crash.faulty_disk_broker serve server.properties`. A fault is active while a file with its name exists
-in the working directory. After each fsync, the durable size of the segment is appended to the file `SYNCED_SIZES`.
+Usage: `python -m tests.crash.faulty_disk_broker serve server.properties`. A fault is active while a file with its name
+exists in the working directory. After each fsync, the durable size of the segment is appended to `SYNCED_SIZES`.
 """
 
 from __future__ import annotations
