@@ -51,6 +51,9 @@ _LZ4_FLAGS_MASK: Final = 0xE3  # version, block independence, reserved bit, dict
 _LZ4_REQUIRED_FLAGS: Final = 0x60  # version 1, independent blocks
 _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS: Final = 0x8F  # every bit but the block size id
 _LZ4_HAS_CONTENT_SIZE: Final = 0x08
+_LZ4_HAS_CONTENT_CHECKSUM: Final = 0x04
+_LZ4_SEPARATE_CHECKSUM_SIZES: Final = range(16 * 1024, 2 * 1024 * 1024)
+"""Frame sizes whose content checksum is verified with xxhash, which is twice as fast as the lz4 package's XXH32."""
 
 _GZIP_INPUT_CHUNK_SIZE: Final = 64 * 1024
 """Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
@@ -306,6 +309,22 @@ def _decompress_lz4(data: memoryview, output: _Output) -> None:
         raise CorruptBatch("lz4 payload does not begin with a frame")
     if header[4] & _LZ4_FLAGS_MASK != _LZ4_REQUIRED_FLAGS or header[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS:
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
+    if (
+        header[4] & (_LZ4_HAS_CONTENT_SIZE | _LZ4_HAS_CONTENT_CHECKSUM) != _LZ4_HAS_CONTENT_CHECKSUM
+        or len(data) not in _LZ4_SEPARATE_CHECKSUM_SIZES
+        or header != fix_lz4_header_checksum(header)
+    ):
+        _decompress_lz4_frame(data, output)
+        return
+    frame = bytearray(data[:-4])  # the same frame without its content checksum
+    frame[4] ^= _LZ4_HAS_CONTENT_CHECKSUM
+    frame[:_LZ4_MIN_HEADER_SIZE] = fix_lz4_header_checksum(frame[:_LZ4_MIN_HEADER_SIZE])
+    _decompress_lz4_frame(memoryview(frame), output)
+    if _library("xxhash").xxh32_intdigest(output.getvalue()) != int.from_bytes(data[-4:], "little"):
+        raise CorruptBatch("lz4 payload does not match its content checksum")
+
+
+def _decompress_lz4_frame(data: memoryview, output: _Output) -> None:
     lz4 = _library("lz4.frame")
     context = getattr(_contexts, "lz4", None) or lz4.create_decompression_context()
     _contexts.lz4 = None  # a context is reusable only after a complete frame

@@ -1,6 +1,7 @@
 """Compression codecs: interoperability, corrupt payloads and size limits."""
 
 import gzip
+import random
 import zlib
 
 import cramjam
@@ -195,3 +196,14 @@ def test_gzip_agrees_with_zlib_on_damaged_payloads():
                     decompress(CompressionType.GZIP, payload)
             else:
                 assert decompress(CompressionType.GZIP, payload) == expected
+
+
+@pytest.mark.parametrize("size", [100, 100_000, 1_500_000])
+def test_lz4_content_checksum_is_verified_at_every_frame_size(size: int) -> None:
+    content = random.Random(size).randbytes(size)
+    frame = lz4.frame.compress(content, block_linked=False, store_size=False, content_checksum=True)
+    assert decompress(CompressionType.LZ4, frame) == content
+    damaged = [frame[:at] + bytes([frame[at] ^ 1]) + frame[at + 1 :] for at in (6, 50, len(frame) - 1)]
+    for payload in (*damaged, frame[:-4], frame + frame[-4:]):
+        with pytest.raises(CorruptBatch):
+            decompress(CompressionType.LZ4, payload)
