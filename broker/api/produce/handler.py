@@ -167,10 +167,10 @@ class ProduceApi:
         """
         context.continues_after_disconnect = True
         progress = _Progress(call, context, self._resolve_partitions(call, context))
-        if call.transactional_id is None:
+        if call.transactional_id is not None:
+            self._plan_verification(progress)
+        if progress.wait is None:
             self._advance(progress)
-        else:
-            progress.wait = partial(self._verify_transaction, progress)
         if progress.wait is None and progress.position == len(progress.appends):
             return self._finish(progress)
         return self._resume(progress)
@@ -262,8 +262,8 @@ class ProduceApi:
                 self._reject_batch(call, context, batch, failure)
         return appends
 
-    async def _verify_transaction(self, progress: _Progress) -> None:
-        """Verify the partitions that are new to the transaction (KIP-890), and drop the rejected appends."""
+    def _plan_verification(self, progress: _Progress) -> None:
+        """Check that the request has one producer, and set `progress.wait` if a partition is new to its transaction."""
         call, context, appends = progress.call, progress.context, progress.appends
         operation = get_transaction_supported_operation(context.api_version)
         producer: TransactionalProducer | None = None
@@ -283,13 +283,19 @@ class ProduceApi:
                 return
             if self._verifier.needs_verification(producer, append.partition):
                 first_sequences.setdefault(append.partition.tp, header.base_sequence)
-        if producer is None or not first_sequences:
-            return
+        if producer is not None and first_sequences:
+            progress.wait = partial(self._verify_transaction, progress, producer, first_sequences)
+
+    async def _verify_transaction(
+        self, progress: _Progress, producer: TransactionalProducer, first_sequences: dict[TopicPartition, int]
+    ) -> None:
+        """Verify partitions with the transaction coordinator (KIP-890), and drop the rejected appends."""
+        appends = progress.appends
         results = await self._verifier.verify(producer, first_sequences)
         for append in appends:
             result = results.get(append.partition.tp)
             if isinstance(result, ErrorCode):
-                _set_error(append.batch, *map_verification_error(result, operation))
+                _set_error(append.batch, *map_verification_error(result, producer.supported_operation))
             else:
                 append.guard = result
         progress.appends = [append for append in appends if append.batch.error is None]
