@@ -110,6 +110,21 @@ class TransactionSupportedOperation(Enum):
     ADD_PARTITION = "add partition"
     """The broker adds partitions implicitly, and each transaction has its own producer epoch."""
 
+    @classmethod
+    def for_version(
+        cls, version: int, *, abortable_error_since: int, add_partition_since: int
+    ) -> TransactionSupportedOperation:
+        """Return the behaviour that a request version supports.
+
+        Args:
+            version: The request's API version.
+            abortable_error_since: The API's first version that supports TRANSACTION_ABORTABLE.
+            add_partition_since: The API's first version that adds partitions implicitly.
+        """
+        if version >= add_partition_since:
+            return cls.ADD_PARTITION
+        return cls.GENERIC_ERROR_SUPPORTED if version >= abortable_error_since else cls.DEFAULT_ERROR
+
 
 class TransactionalProducer(NamedTuple):
     """The producer identity in a transactional request."""

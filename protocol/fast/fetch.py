@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.codec.serde import decode
+from odradek.protocol.fast.lengths import encode_length, encode_string
 from odradek.protocol.messages.fetch import EpochEndOffset, FetchRequest, LeaderIdAndEpoch, NodeEndpoint
 from odradek.protocol.records.varint import encode_uvarint
 
@@ -26,7 +27,6 @@ FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
 FIRST_VERSION_WITHOUT_REPLICA_ID: Final = 15
 FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
 
-_pack_int16: Final = Struct(">h").pack
 _pack_int32: Final = Struct(">i").pack
 _pack_prefix_v4: Final = Struct(">ii").pack  # correlation id, throttle time
 _pack_prefix_v7: Final = Struct(">iihi").pack  # adds error code and session id
@@ -41,7 +41,6 @@ _NO_PREFERRED_READ_REPLICA: Final = b"\xff\xff\xff\xff"
 # The fields after the offsets of an empty partition. A sessionless response may consist of thousands of these.
 _NO_RECORDS: Final = b"\0" + _NO_PREFERRED_READ_REPLICA + b"\1" + _NO_TAGS
 _NO_COMMITTED_RECORDS: Final = b"\1" + _NO_RECORDS[1:]  # aborted_transactions is empty instead of null
-_ONE_BYTE_VARINTS: Final = [bytes([value]) for value in range(128)]
 
 
 class PartitionParams:
@@ -268,13 +267,10 @@ class _ResponseWriter:
             fields.append(tags)
 
     def _length(self, length: int) -> bytes:
-        if not self._is_flexible:
-            return _pack_int32(length)
-        return _ONE_BYTE_VARINTS[length + 1] if length < 127 else encode_uvarint(length + 1)
+        return encode_length(length, self._is_flexible)
 
     def _string(self, value: str) -> bytes:
-        data = value.encode()
-        return (self._length(len(data)) if self._is_flexible else _pack_int16(len(data))) + data
+        return encode_string(value, self._is_flexible)
 
     def _node_endpoints(self, nodes: list[NodeEndpoint]) -> bytes:
         data = self._length(len(nodes))

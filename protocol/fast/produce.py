@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.reader import UUID_SIZE, Reader
+from odradek.protocol.fast.lengths import encode_length, encode_string
 from odradek.protocol.headers import encode_response_frame
 from odradek.protocol.messages.produce import (
     NodeEndpoint,
@@ -19,14 +20,12 @@ from odradek.protocol.messages.produce import (
     ProduceResponse,
     TopicProduceResponse,
 )
-from odradek.protocol.records.varint import encode_uvarint
 
 _FLEXIBLE_SINCE: Final = ProduceRequest.FLEXIBLE_SINCE
 _LOG_START_OFFSET_SINCE: Final = 5
 _RECORD_ERRORS_SINCE: Final = 8
 _TOPIC_IDS_SINCE: Final = 13
 
-_pack_int16: Final = Struct(">h").pack
 _pack_int32: Final = Struct(">i").pack
 _pack_size_and_correlation_id: Final = Struct(">ii").pack
 _pack_partition: Final = Struct(">i2xqqq").pack
@@ -144,15 +143,13 @@ def encode_produce_response(call: ProduceCall, version: int, correlation_id: int
     """
     is_flexible = version >= _FLEXIBLE_SINCE
     no_tags = b"\x00" if is_flexible else b""
-    parts = [no_tags, _encode_array_length(len(call.topics), is_flexible)]
+    parts = [no_tags, encode_length(len(call.topics), is_flexible)]
     for topic in call.topics:
         if topic.topic_id is not None:
             parts.append(topic.topic_id)
         else:
-            name = topic.name.encode()
-            parts.append(encode_uvarint(len(name) + 1) if is_flexible else _pack_int16(len(name)))
-            parts.append(name)
-        parts.append(_encode_array_length(len(topic.batches), is_flexible))
+            parts.append(encode_string(topic.name, is_flexible))
+        parts.append(encode_length(len(topic.batches), is_flexible))
         for batch in topic.batches:
             if batch.error is not None:
                 return encode_response_frame(_to_message(call), ApiKey.PRODUCE, version, correlation_id)
@@ -171,10 +168,6 @@ def collect_produce_error_codes(call: ProduceCall, codes: list[int]) -> None:
     """Append the error code of each failed partition of `call` to `codes`."""
     for error in call.errors():
         codes.append(error.error_code)
-
-
-def _encode_array_length(length: int, is_flexible: bool) -> bytes:
-    return encode_uvarint(length + 1) if is_flexible else _pack_int32(length)
 
 
 def _to_message(call: ProduceCall) -> ProduceResponse:

@@ -124,7 +124,7 @@ def _copy(data: bytearray | memoryview) -> bytes:
 
 
 def _release_gil() -> i64:
-    """Let other threads run, which a compiled loop never does by itself. Return the new item count."""
+    """Release the GIL briefly, because compiled loops are not preempted. Return 0 to reset the caller's counter."""
     time.sleep(0)
     return 0
 

@@ -51,6 +51,7 @@ MODULES = (
     "odradek.broker.runtime.tasks",
     "odradek.protocol.codec.reader",
     "odradek.protocol.fast.fetch",
+    "odradek.protocol.fast.lengths",
     "odradek.protocol.fast.produce",
     "odradek.protocol.headers",
     "odradek.protocol.records.batch",

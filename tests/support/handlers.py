@@ -15,6 +15,17 @@ from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
 from odradek.protocol.messages import RESPONSES
 
 
+async def await_operation(operation: DelayedOperation) -> Any:
+    """Return a delayed operation's response. Cancelling the caller cancels the operation."""
+    future = asyncio.get_running_loop().create_future()
+    operation.set_callbacks(future.set_result, future.set_exception)
+    try:
+        return await future
+    except asyncio.CancelledError:
+        operation.cancel()
+        raise
+
+
 async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
     """Encode `request`, pass it to its route in `api`, and return the decoded response or None.
 
@@ -31,13 +42,7 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
             body[:] = bytes(len(body))
             result = await result
     if isinstance(result, DelayedOperation):
-        operation, future = result, asyncio.get_running_loop().create_future()
-        operation.set_callbacks(future.set_result, future.set_exception)
-        try:
-            result = await future
-        except asyncio.CancelledError:
-            operation.cancel()
-            raise
+        result = await await_operation(result)
     if result is None:
         return None
     frame = b"".join(codec.encode(result, version, context.correlation_id))

@@ -477,12 +477,10 @@ class TxnOffsetCommitApi:
 
 
 def _get_transaction_supported_operation(version: int) -> TransactionSupportedOperation:
-    if version >= FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION:
-        return TransactionSupportedOperation.ADD_PARTITION
-    return (
-        TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
-        if version == FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR
-        else TransactionSupportedOperation.DEFAULT_ERROR
+    return TransactionSupportedOperation.for_version(
+        version,
+        abortable_error_since=FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR,
+        add_partition_since=FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION,
     )
 
 

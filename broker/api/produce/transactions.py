@@ -25,12 +25,10 @@ _RETRIABLE_COORDINATOR_ERRORS = frozenset(
 
 def get_transaction_supported_operation(version: int) -> TransactionSupportedOperation:
     """Return the transaction protocol behaviour that a Produce version supports."""
-    if version >= FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION:
-        return TransactionSupportedOperation.ADD_PARTITION
-    return (
-        TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
-        if version == FIRST_VERSION_WITH_ABORTABLE_ERROR
-        else TransactionSupportedOperation.DEFAULT_ERROR
+    return TransactionSupportedOperation.for_version(
+        version,
+        abortable_error_since=FIRST_VERSION_WITH_ABORTABLE_ERROR,
+        add_partition_since=FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION,
     )
 
 

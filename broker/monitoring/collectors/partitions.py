@@ -130,7 +130,7 @@ def _replica_rows(partitions: PartitionManager) -> Iterable[TableRow]:
 def _replica_values(partition: Partition) -> tuple[int, int, int, int, int]:
     """Return the replica count, the ISR size and the under-replicated, under-min-ISR and at-min-ISR flags."""
     replica_count, isr_size = partition.replica_count, len(partition.isr)
-    min_isr = min(partition.log.config.min_insync_replicas, replica_count)
+    min_isr = partition.effective_min_isr
     return replica_count, isr_size, int(isr_size < replica_count), int(isr_size < min_isr), int(isr_size == min_isr)
 
 

@@ -33,6 +33,7 @@ from odradek.protocol.messages.fetch import (
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion
+from tests.support.handlers import await_operation
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
 
 TOPIC_NAME_VERSION = 12
@@ -95,13 +96,7 @@ class Consumer:
         )
         result = self.begin(request, version, request_quotas)
         if isinstance(result, DelayedFetch):
-            delayed, future = result, asyncio.get_running_loop().create_future()
-            delayed.set_callbacks(future.set_result, future.set_exception)
-            try:
-                result = await future
-            except asyncio.CancelledError:
-                delayed.cancel()
-                raise
+            result = await await_operation(result)
         return to_message(result, version)
 
     def begin(self, request: FetchRequest, version: int, request_quotas: RequestQuotas | None = None) -> Any:
