@@ -8,6 +8,8 @@ from odradek import _platform
 
 DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, _platform.EUCLEAN))
 """Errnos that indicate a failed disk. Lack of space, memory or descriptors is excluded: it may be transient."""
+DESCRIPTOR_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE))
+"""The process or the system has run out of file descriptors."""
 
 
 class StorageError(Exception):
@@ -38,7 +40,7 @@ class OffsetOutOfRange(StorageError):
 
 
 class StorageFailure(StorageError):
-    """A file operation failed, so the containing log directory can no longer be trusted.
+    """A file operation failed. Unless the failure is transient, its log directory can no longer be trusted.
 
     Args:
         message: The operation that failed and the reason.
@@ -49,6 +51,14 @@ class StorageFailure(StorageError):
     def __init__(self, message: str, path: str | None = None) -> None:
         super().__init__(message)
         self.path = path
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the cause is a shortage that will pass, so that the log directory stays online.
+
+        An operation that can fail in this way must leave the log in a state from which it can be retried.
+        """
+        return isinstance(self.__cause__, OSError) and self.__cause__.errno in DESCRIPTOR_ERRNOS
 
 
 class DirLocked(StorageError):
