@@ -33,7 +33,7 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
-	bench-tools bench-kafka docs image clean
+	bench-isolation bench-tools bench-kafka docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -50,6 +50,7 @@ help:
 	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
 	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
 	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
+	@echo "make bench-isolation   measure how hostile loads affect another client and memory (see ARGS=--help)"
 	@echo "make bench-kafka       benchmark against Apache Kafka (about an hour; see ARGS=--help)"
 	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
@@ -160,6 +161,9 @@ jvm: $(CLASSPATH) $(JVM_CLASSES)
 
 bench: setup dev
 	$(BIN)/python -m tests.bench $(ARGS)
+
+bench-isolation: setup dev
+	$(BIN)/python -m tests.bench.isolation $(ARGS)
 
 LOADGEN := tests/bench/kafka/loadgen
 # Confluent's Go module contains librdkafka as a static library with all codecs. Distribution packages are much older.
