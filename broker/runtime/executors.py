@@ -1,4 +1,4 @@
-"""Executors for blocking work: a small I/O thread pool per log directory, and one CPU pool.
+"""Executors for blocking work: a small I/O thread pool per log directory, a CPU pool and a serial executor.
 
 Workers receive descriptors, paths, offsets and bytes, and return values. The event loop thread owns all mutable state.
 """
@@ -22,6 +22,9 @@ T = TypeVar("T")
 
 IO_THREADS_PER_DIR = 4
 """Enough for a flush, a checkpoint write and two uncached reads at once. More would only queue at the disk."""
+
+MAX_CPU_THREADS = 8
+"""Bounds the memory of concurrent decompressions on hosts with many cores."""
 
 GIL_SWITCH_INTERVAL_S = 0.0005
 """How long a worker may hold the GIL while the event loop waits to reacquire it after a system call."""
@@ -53,6 +56,7 @@ class Executors:
     def __init__(self) -> None:
         self._io_pools: dict[str, ThreadPoolExecutor] = {}
         self._cpu_pool: ThreadPoolExecutor | None = None
+        self._serial_pool = ThreadPoolExecutor(1, thread_name_prefix="serial")
 
     async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
         """Run blocking I/O in a log directory's thread pool.
@@ -113,8 +117,25 @@ class Executors:
             The result of the call.
         """
         if self._cpu_pool is None:
-            self._cpu_pool = ThreadPoolExecutor(os.cpu_count() or 1, thread_name_prefix="cpu")
+            self._cpu_pool = ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_CPU_THREADS), thread_name_prefix="cpu")
         return await asyncio.get_running_loop().run_in_executor(self._cpu_pool, call)
+
+    async def run_serial(self, call: Callable[[], T]) -> T:
+        """Run a computation that is too large for the CPU pool, such as decoding a decompression bomb.
+
+        These calls run one at a time, so that they delay only each other and their memory does not add up.
+
+        Args:
+            call: The function to run. It must not wait for a disk. Its exceptions propagate.
+
+        Returns:
+            The result of the call.
+        """
+        return await asyncio.wrap_future(self._serial_pool.submit(call))
+
+    def run_serial_blocking(self, call: Callable[[], T]) -> T:
+        """Like `run_serial`, but for a caller in another executor's thread."""
+        return self._serial_pool.submit(call).result()
 
     def close(self) -> None:
         """Wait for running calls and shut down the pools."""
@@ -122,6 +143,7 @@ class Executors:
             pool.shutdown(wait=True)
         if self._cpu_pool is not None:
             self._cpu_pool.shutdown(wait=True)
+        self._serial_pool.shutdown(wait=True)
 
 
 def _log_failure_after_cancellation(executor_name: str, future: asyncio.Future[Any]) -> None:

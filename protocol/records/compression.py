@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Any, Final
 
 from odradek.protocol.records import Buffer
-from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded
+from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InlineLimitExceeded, PoolLimitExceeded
 
 MAX_DECOMPRESSED_BYTES = 64 * 1024 * 1024
 """Default limit on a batch's decompressed size: well above real batches and well below host memory."""
@@ -76,6 +76,9 @@ _CHUNK_SIZE: Final = 1024 * 1024
 """Maximum output of one call to a streaming decoder."""
 _MAX_INLINE_BLOCKS: Final = 64
 _BLOCKS_PER_GIL_RELEASE: Final = 1024
+_MAX_POOLED_RATIO: Final = 16
+_MAX_POOLED_BYTES: Final = 8 * 1024 * 1024
+"""In a shared thread pool, a payload may expand to one chunk plus a multiple of its size, up to this limit."""
 
 _INT32: Final = Struct(">i")
 
@@ -106,7 +109,9 @@ def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
     return _CODECS[codec].encode(data, level)
 
 
-def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYTES, inline: bool = False) -> bytes:
+def decompress(
+    codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYTES, inline: bool = False, pooled: bool = False
+) -> bytes:
     """Decompress a batch's records. CPU-bound.
 
     Args:
@@ -114,6 +119,7 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
         data: Compressed payload.
         max_size: Limit on the decompressed size, in bytes.
         inline: Whether the caller is the event loop.
+        pooled: Whether the caller runs in a shared thread pool.
 
     Returns:
         The encoded records, which have not been validated.
@@ -122,6 +128,7 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
         DecompressedTooLarge: The output would exceed `max_size`.
         CorruptBatch: The codec is unknown, or the payload is corrupt, truncated or has trailing bytes.
         InlineLimitExceeded: `inline` is set and the payload is too large or has too many blocks.
+        PoolLimitExceeded: The same for `pooled`, which has higher limits.
     """
     implementation = _CODECS.get(codec)
     if implementation is None:
@@ -130,7 +137,9 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
         if len(data) > implementation.max_inline_input_bytes:
             raise InlineLimitExceeded
         max_size = min(max_size, implementation.max_inline_output_bytes)
-    output = _Output(max_size, inline)
+    elif pooled:
+        max_size = min(max_size, _CHUNK_SIZE + _MAX_POOLED_RATIO * len(data), _MAX_POOLED_BYTES)
+    output = _Output(max_size, inline, pooled and not inline)
     try:
         implementation.decode(data if isinstance(data, memoryview) else memoryview(data), output)
         return output.getvalue()
@@ -141,8 +150,9 @@ def decompress(codec: int, data: Buffer, *, max_size: int = MAX_DECOMPRESSED_BYT
 class _Output:
     """Collects a decoder's output and enforces its limits. A single chunk is not copied."""
 
-    def __init__(self, max_size: int, inline: bool) -> None:
+    def __init__(self, max_size: int, inline: bool, pooled: bool) -> None:
         self.inline = inline
+        self._pooled = pooled
         self._max_size = max_size
         self._size = 0
         self._declared_size = 0
@@ -157,6 +167,8 @@ class _Output:
 
     def _check_size(self, size: int) -> None:
         if size > self._max_size:
+            if self._pooled:
+                raise PoolLimitExceeded
             raise InlineLimitExceeded if self.inline else DecompressedTooLarge(self._max_size)
 
     def count_block(self) -> None:
@@ -165,6 +177,8 @@ class _Output:
         if self.inline and self._block_count > _MAX_INLINE_BLOCKS:
             raise InlineLimitExceeded
         if self._block_count % _BLOCKS_PER_GIL_RELEASE == 0:
+            if self._pooled:
+                raise PoolLimitExceeded
             time.sleep(0)
 
     def next_chunk_size(self) -> int:

@@ -41,3 +41,7 @@ class DecompressedTooLarge(RecordsError):
 
 class InlineLimitExceeded(Exception):
     """A batch needs more CPU time than the event loop can spare. It may be valid: retry in an executor."""
+
+
+class PoolLimitExceeded(Exception):
+    """A batch needs more time or memory than a shared thread pool can spare. Retry in the serial executor."""

@@ -25,7 +25,7 @@ _new_record = tuple.__new__
 
 
 def read_uncompressed_records(
-    buffer: Buffer, position: int, header: BatchHeader, *, max_size: int = MAX_DECOMPRESSED_BYTES
+    buffer: Buffer, position: int, header: BatchHeader, *, max_size: int = MAX_DECOMPRESSED_BYTES, pooled: bool = False
 ) -> Buffer:
     """Return a batch's encoded records, decompressing them if necessary.
 
@@ -34,6 +34,7 @@ def read_uncompressed_records(
         position: Position of the batch in `buffer`.
         header: The batch's parsed header.
         max_size: Limit on the decompressed size, in bytes.
+        pooled: Whether the caller runs in a shared thread pool.
 
     Returns:
         A view of `buffer` for an uncompressed batch, otherwise a new buffer.
@@ -41,12 +42,13 @@ def read_uncompressed_records(
     Raises:
         CorruptBatch: The batch is truncated or its payload is corrupt.
         DecompressedTooLarge: The decompressed records exceed `max_size`.
+        PoolLimitExceeded: `pooled` is set and the batch is too expensive.
     """
     end = position + header.size_bytes
     if end > len(buffer):
         raise CorruptBatch(f"truncated batch: expected {header.size_bytes} bytes, found {len(buffer) - position}")
     record_data = memoryview(buffer)[position + HEADER_SIZE : end]
-    return decompress(header.codec, record_data, max_size=max_size) if header.codec else record_data
+    return decompress(header.codec, record_data, max_size=max_size, pooled=pooled) if header.codec else record_data
 
 
 def iter_records(
@@ -79,12 +81,15 @@ def iter_records(
     return iter_uncompressed_records(header, read_uncompressed_records(buffer, position, header, max_size=max_size))
 
 
-def iter_uncompressed_records(header: BatchHeader, record_data: Buffer) -> Iterator[Record]:
+def iter_uncompressed_records(
+    header: BatchHeader, record_data: Buffer, *, omit_headers: bool = False
+) -> Iterator[Record]:
     """Iterate over records that are already decompressed.
 
     Args:
         header: Header of their batch.
         record_data: The batch's uncompressed records.
+        omit_headers: Validate the record headers without returning them.
 
     Yields:
         Records with absolute offsets and timestamps.
@@ -99,7 +104,7 @@ def iter_uncompressed_records(header: BatchHeader, record_data: Buffer) -> Itera
         view = RecordView(data, position, len(data))
         offset = header.base_offset + view.offset_delta
         timestamp = header.base_timestamp + view.timestamp_delta if append_time is None else append_time
-        yield _new_record(Record, (offset, timestamp, view.key(), view.value(), view.headers()))
+        yield _new_record(Record, (offset, timestamp, view.key(), view.value(), view.headers(omit_headers)))
         position = view.end
     if position != len(data):
         raise InvalidBatch(f"{len(data) - position} bytes follow the last record")

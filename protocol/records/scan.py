@@ -17,8 +17,10 @@ from odradek.protocol.records.varint import read_varint, read_varlong
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
-MAX_INLINE_ITEMS: Final = 40_000
-"""Number of records plus headers that are scanned on the event loop, or in a thread between releases of the GIL."""
+_IS_PURE_PYTHON: Final = hasattr(read_varint, "__code__")
+MAX_INLINE_ITEMS: Final = 1000 if _IS_PURE_PYTHON else 40_000
+"""Number of records plus headers that are scanned on the event loop, in 1 to 2 ms."""
+_ITEMS_PER_GIL_RELEASE: Final = 40_000
 _MIN_RECORD_SIZE: Final = 7
 _COPY_CHUNK_SIZE: Final = 2 * 1024 * 1024
 _COPY_THRESHOLD_BYTES_PER_RECORD: Final = 8192
@@ -57,6 +59,7 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
     max_timestamp_delta: i64 = 0
     first_null_key_index: i64 = -1
     item_count: i64 = 0
+    max_inline_items: i64 = MAX_INLINE_ITEMS
     for index in range(count):
         length, position = read_varint(data, position)
         end = position + length
@@ -89,7 +92,7 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
         if header_count < 0:
             raise InvalidBatch(f"record {index} has a negative header count")
         # Extrapolating from each record bounds the total, and usually decides at the first record.
-        if inline and count * (1 + header_count) > MAX_INLINE_ITEMS:
+        if inline and count * (1 + header_count) > max_inline_items:
             raise InlineLimitExceeded
         for _header in range(header_count):  # mypyc would box `_`
             length, position = read_varint(data, position)
@@ -100,11 +103,11 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
                 position += length
             elif length != -1:
                 raise InvalidBatch(f"record {index} has a header value of negative length")
-            item_count = item_count + 1 if item_count < MAX_INLINE_ITEMS else _release_gil()
+            item_count = item_count + 1 if item_count < _ITEMS_PER_GIL_RELEASE else _release_gil()
 
         if position != end:
             raise InvalidBatch(f"record {index} does not match its declared length")
-        item_count = item_count + 1 if item_count < MAX_INLINE_ITEMS else _release_gil()
+        item_count = item_count + 1 if item_count < _ITEMS_PER_GIL_RELEASE else _release_gil()
     if position > size:
         raise InvalidBatch("record runs past the end of the batch")
     if position < size:
@@ -149,5 +152,5 @@ def max_record_body_size(record_data: Buffer, count: i64) -> int:
             raise InvalidBatch(f"record {index} has a negative length")
         largest = max(largest, length)
         position += length
-        item_count = item_count + 1 if item_count < MAX_INLINE_ITEMS else _release_gil()
+        item_count = item_count + 1 if item_count < _ITEMS_PER_GIL_RELEASE else _release_gil()
     return largest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, final
 
 from odradek.protocol.records.errors import InvalidBatch
@@ -27,6 +28,7 @@ class RecordView:
     """
 
     def __init__(self, data: bytes, position: i64, limit: i64) -> None:
+        self.start = position
         try:
             body_size, position = read_varint(data, position)
             end = position + body_size
@@ -49,6 +51,10 @@ class RecordView:
         self._key_start, self._key_end = key_start, key_end
         self._value_start, self._value_end = value_start, value_end
 
+    def has_key(self) -> bool:
+        """Return whether the key is not null."""
+        return self._key_start >= 0
+
     def key(self) -> bytes | None:
         """Return a copy of the key."""
         return _copy_field(self.data, self._key_start, self._key_end)
@@ -57,8 +63,11 @@ class RecordView:
         """Return a copy of the value."""
         return _copy_field(self.data, self._value_start, self._value_end)
 
-    def headers(self) -> Headers:
+    def headers(self, validate_only: bool = False) -> Headers:
         """Decode the headers.
+
+        Args:
+            validate_only: Return no headers. A header of two bytes would otherwise take 70 bytes of memory.
 
         Raises:
             InvalidBatch: The headers are malformed or do not exactly fill the rest of the record.
@@ -70,12 +79,13 @@ class RecordView:
             if not 0 <= count <= end - position:
                 raise InvalidBatch(f"record declares {count} headers in {end - position} bytes")
             for _ in range(count):
-                start, position = _locate_field(data, position, end)
-                name = _copy_field(data, start, position)
-                if name is None:
+                name_start, name_end = _locate_field(data, position, end)
+                if name_start < 0:
                     raise InvalidBatch("record header has no key")
-                start, position = _locate_field(data, position, end)
-                headers.append((name.decode("utf-8", "surrogateescape"), _copy_field(data, start, position)))
+                start, position = _locate_field(data, name_end, end)
+                if not validate_only:
+                    name = data[int(name_start) : int(name_end)].decode("utf-8", "surrogateescape")
+                    headers.append((name, _copy_field(data, start, position)))
         except IndexError:
             raise InvalidBatch("record runs past the end of the batch") from None
         if position != end:
@@ -97,8 +107,8 @@ def _copy_field(data: bytes, start: int, end: int) -> bytes | None:
     return None if start < 0 else data[start:end]
 
 
-def view_records(data: bytes, record_count: i64, position: i64, end: i64) -> list[RecordView]:
-    """Locate all records of a batch.
+def view_records(data: bytes, record_count: i64, position: i64, end: i64) -> Iterator[RecordView]:
+    """Iterate over the records of a batch. Do not collect them: a small compressed batch can hold millions.
 
     Args:
         data: Buffer that contains uncompressed records.
@@ -106,20 +116,18 @@ def view_records(data: bytes, record_count: i64, position: i64, end: i64) -> lis
         position: Start of the first record.
         end: End of the last record, exclusive.
 
-    Returns:
+    Yields:
         One view per record, in order.
 
     Raises:
         InvalidBatch: A record is malformed or the records do not exactly fill the range.
     """
-    records: list[RecordView] = []
     for _ in range(record_count):
         record = RecordView(data, position, end)
-        records.append(record)
+        yield record
         position = record.end
     if position != end:
         raise InvalidBatch(f"{end - position} bytes follow the last record")
-    return records
 
 
 def read_int32(data: bytes, position: i64) -> i64:

@@ -7,6 +7,7 @@ that record timestamps do not change. Mirrors Kafka's MemoryRecords.filterTo and
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from odradek.protocol.records.batch import (
@@ -41,7 +42,8 @@ def build_empty_batch(header: BatchHeader) -> bytearray:
 
 def rebuild_batch(
     header: BatchHeader,
-    retained: list[RecordView],
+    data: bytes,
+    retained: Sequence[int],
     *,
     new_horizon_ms: int | None,
     compression_level: int | None,
@@ -50,7 +52,8 @@ def rebuild_batch(
 
     Args:
         header: Header of the original batch.
-        retained: The records to keep; must not be empty.
+        data: Buffer that contains its uncompressed records.
+        retained: Positions in `data` of the records to keep; must not be empty.
         new_horizon_ms: Delete horizon to set, or None to leave it unchanged.
         compression_level: Compression level, or None for the codec's default.
     """
@@ -64,16 +67,18 @@ def rebuild_batch(
     elif uses_log_append_time:
         base_timestamp = header.max_timestamp
     else:
-        base_timestamp = header.base_timestamp + retained[0].timestamp_delta
+        base_timestamp = header.base_timestamp + RecordView(data, retained[0], len(data)).timestamp_delta
     max_timestamp = header.max_timestamp if uses_log_append_time else NO_TIMESTAMP
-    chunks: list[bytes] = []
-    for record in retained:
+    payload = bytearray()
+    for position in retained:
+        record = RecordView(data, position, len(data))
         timestamp = header.max_timestamp if uses_log_append_time else header.base_timestamp + record.timestamp_delta
         max_timestamp = max(max_timestamp, timestamp)
         delta = encode_varint(timestamp - base_timestamp)
         remaining_fields = record.data[int(record.offset_delta_start) : int(record.end)]
-        chunks += (encode_varint(1 + len(delta) + len(remaining_fields)), _RECORD_ATTRIBUTES, delta, remaining_fields)
-    payload, codec = b"".join(chunks), attributes & CODEC_MASK
+        payload.extend(encode_varint(1 + len(delta) + len(remaining_fields)) + _RECORD_ATTRIBUTES + delta)
+        payload.extend(remaining_fields)
+    codec = attributes & CODEC_MASK
     new_header = BatchHeader(  # three times faster than _replace
         header.base_offset, 0, header.partition_leader_epoch, header.magic, 0, attributes, header.last_offset_delta,
         base_timestamp, max_timestamp, header.producer_id, header.producer_epoch, header.base_sequence, len(retained),

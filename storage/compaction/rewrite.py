@@ -11,11 +11,12 @@ the result: it uses SegmentSwap to replace the source segments with the cleaned 
 from __future__ import annotations
 
 import os.path
+from array import array
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
 
-from odradek.config.views import INT_MAX, NO_DECOMPRESSED_LIMIT
+from odradek.config.views import INT_MAX
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
@@ -256,14 +257,14 @@ class _Cleaner:
         if batch.is_legacy:
             self._offset_map.disable_bitmap()  # the header has no first offset to check the records against
             return all(self._try_put(key, offset, max_entries) for offset, key in read_legacy_keys(bytes(batch.data())))
-        records, previous_delta = self._read_records(batch), -1
-        for record in records:
+        has_space, previous_delta = True, -1
+        for record in batch.records(INT_MAX):
+            self._check_record_size(batch, record)
             if not previous_delta < record.offset_delta <= batch.last_offset - batch.base_offset:
                 self._offset_map.disable_bitmap()
             previous_delta = record.offset_delta
-        return all(
-            self._try_put(record.key(), batch.base_offset + record.offset_delta, max_entries) for record in records
-        )
+            has_space = has_space and self._try_put(record.key(), batch.base_offset + record.offset_delta, max_entries)
+        return has_space
 
     def _try_put(self, key: bytes | None, offset: int, max_entries: int) -> bool:
         if key is not None and offset >= self._task.first_dirty_offset:
@@ -391,30 +392,32 @@ class _Cleaner:
         is_mapped = self._task.first_dirty_offset <= batch.last_offset <= offset_map.latest_offset
         if is_mapped and offset_map.is_replaced(batch.base_offset, batch.last_offset):
             return None
-        retained = records = self._read_records(batch)
-        if decision.retention is BatchRetention.FILTER:
-            retained = []
-            for record in records:
+        retained = array("I")  # positions in `data`; a list of views would take 30 times the memory
+        data, has_tombstone = b"", False
+        for record in batch.records(INT_MAX):
+            self._check_record_size(batch, record)
+            if decision.retention is BatchRetention.FILTER:
                 offset = batch.base_offset + record.offset_delta
                 if is_mapped and offset_map.is_replaced(offset, offset):
                     continue
-                if offset > offset_map.latest_offset or (
+                if offset <= offset_map.latest_offset and not (
                     self._is_latest_for_key(record.key(), offset)
                     and (decision.retain_tombstones or not record.is_tombstone)
                 ):
-                    retained.append(record)
+                    continue
+            retained.append(record.start)
+            data, has_tombstone = record.data, has_tombstone or record.is_tombstone
         if not retained:
             return None
         self._records_written += len(retained)
         has_horizon = batch.attributes & DELETE_HORIZON_BIT
-        needs_horizon = not has_horizon and (
-            decision.needs_delete_horizon or any(record.is_tombstone for record in retained)
-        )
-        if len(retained) == len(records) and not needs_horizon:
+        needs_horizon = not has_horizon and (decision.needs_delete_horizon or has_tombstone)
+        if len(retained) == batch.record_count and not needs_horizon:
             return UNCHANGED
         codec = batch.attributes & CODEC_MASK
         return rebuild_batch(
             batch.header(),
+            data,
             retained,
             new_horizon_ms=self._task.now_ms + self._task.delete_retention_ms if needs_horizon else None,
             compression_level=self._compression_levels.get(codec),
@@ -434,17 +437,14 @@ class _Cleaner:
 
     # --- records ---
 
-    def _read_records(self, batch: BatchView) -> list[RecordView]:
-        records, limit = batch.records(INT_MAX), self._task.max_decompressed_message_bytes
-        if batch.attributes & CODEC_MASK and limit < NO_DECOMPRESSED_LIMIT:
-            largest_record_bytes = max([record.body_size for record in records], default=0)
-            if largest_record_bytes > limit:
-                raise UncleanableLog(
-                    f"a compressed record of {largest_record_bytes} bytes exceeds the configured limit of {limit}"
-                )
-        return records
+    def _check_record_size(self, batch: BatchView, record: RecordView) -> None:
+        limit = self._task.max_decompressed_message_bytes
+        if record.body_size > limit and batch.attributes & CODEC_MASK:
+            raise UncleanableLog(
+                f"a compressed record of {record.body_size} bytes exceeds the configured limit of {limit}"
+            )
 
     def _control_type(self, batch: BatchView) -> int | None:
-        if not batch.attributes & CONTROL_BIT or not batch.record_count:
+        if not batch.attributes & CONTROL_BIT or batch.record_count <= 0:
             return None
-        return parse_control_type(self._read_records(batch)[0].key())
+        return parse_control_type(next(batch.records(INT_MAX)).key())

@@ -14,6 +14,7 @@ Source: Kafka's LogSegment.findOffsetByTimestamp, UnifiedLog.fetchOffsetByTimest
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
@@ -25,7 +26,13 @@ from odradek.protocol.records.batch import (
     NO_TIMESTAMP,
     BatchHeader,
 )
-from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch, RecordBodyTooLarge
+from odradek.protocol.records.errors import (
+    CorruptBatch,
+    DecompressedTooLarge,
+    InvalidBatch,
+    PoolLimitExceeded,
+    RecordBodyTooLarge,
+)
 from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import find_by_timestamp, read_uncompressed_records
 from odradek.storage.env.fs import File, FileSystem, read_incrementally
@@ -39,6 +46,9 @@ from odradek.storage.segment.snapshots import LogSnapshot, lookup_position, open
 
 UNKNOWN_TIMESTAMP = -1
 """Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""
+
+_MAX_POOLED_RECORDS = 10_000
+_Match = tuple[int, int] | None
 
 
 class _LookupTarget(NamedTuple):
@@ -178,6 +188,10 @@ class TimestampSearch:
         timestamp: Target time in epoch milliseconds, or None to find the largest timestamp.
         start_offset: Inclusive lower bound of the result.
         max_offset: Exclusive upper bound of the result.
+
+    Attributes:
+        run_expensive: Runs the decoding of a batch that is too expensive for a shared thread pool, by default in the
+            calling thread. If None, `run` raises PoolLimitExceeded at such a batch.
     """
 
     __slots__ = (
@@ -187,6 +201,7 @@ class TimestampSearch:
         "_max_offset",
         "_start_offset",
         "_timestamp",
+        "run_expensive",
     )
 
     def __init__(
@@ -203,6 +218,7 @@ class TimestampSearch:
         self._timestamp = timestamp  # None searches for the largest timestamp
         self._start_offset = start_offset
         self._max_offset = max_offset
+        self.run_expensive: Callable[[Callable[[], _Match]], _Match] | None = lambda decode: decode()
         self._log_snapshot = LogSnapshot(state, segments)
 
     def is_valid(self, state: LogState) -> bool:
@@ -287,7 +303,13 @@ class TimestampSearch:
             return header.max_timestamp >= timestamp and header.last_offset >= from_offset
 
         for header, batch in self._iter_batches(snapshot, position, may_match):
-            result = self._find_in_batch(header, batch, timestamp, start_offset)
+            find = partial(self._find_in_batch, header, batch, timestamp, start_offset)
+            try:
+                result = find(pooled=True)
+            except PoolLimitExceeded:
+                if self.run_expensive is None:
+                    raise
+                result = self.run_expensive(find)
             if result is not None:
                 return TimestampAndOffset(*result, header.partition_leader_epoch)
         return None
@@ -310,14 +332,18 @@ class TimestampSearch:
             file.close()
 
     def _find_in_batch(
-        self, header: BatchHeader, batch: bytes, timestamp: int, start_offset: int
-    ) -> tuple[int, int] | None:
+        self, header: BatchHeader, batch: bytes, timestamp: int, start_offset: int, *, pooled: bool = False
+    ) -> _Match:
+        if pooled and (header.record_count > _MAX_POOLED_RECORDS or (header.magic < MAGIC_V2 and header.codec)):
+            raise PoolLimitExceeded
         if header.magic < MAGIC_V2:
             for record in decode_legacy_records(batch):
                 if record.timestamp >= timestamp and record.offset >= start_offset:
                     return record.timestamp, record.offset
             return None
-        record_bytes = read_uncompressed_records(batch, 0, header, max_size=max_decompressed_size(self._config))
+        record_bytes = read_uncompressed_records(
+            batch, 0, header, max_size=max_decompressed_size(self._config), pooled=pooled
+        )
         limit = self._config.max_decompressed_message_bytes if header.codec else NO_DECOMPRESSED_LIMIT
         return find_by_timestamp(header, record_bytes, timestamp, start_offset, max_body_bytes=limit)
 

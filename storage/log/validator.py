@@ -17,6 +17,7 @@ The append assigns the base offset and leader epoch, which the CRC does not cove
 Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for per-record errors.
 """
 
+import time
 from typing import Final, NoReturn
 
 from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
@@ -43,8 +44,8 @@ from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, Compres
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
 from odradek.protocol.records.errors import InlineLimitExceeded as InlineLimitExceeded
-from odradek.protocol.records.record import iter_uncompressed_records
 from odradek.protocol.records.scan import MAX_INLINE_ITEMS, max_record_body_size, scan_records
+from odradek.protocol.records.view import view_records
 from odradek.storage.errors import (
     ChecksumMismatch,
     CorruptRecord,
@@ -68,6 +69,7 @@ _DECOMPRESSED_SIZE_FACTOR: Final = 4
 _MAX_INLINE_BYTES: Final = 2 * 1024 * 1024
 _MAX_INLINE_SLOW_PATH_BYTES: Final = 4096
 """Largest records that are compressed, or decoded to collect per-record errors, on the event loop."""
+_RECORDS_PER_GIL_RELEASE: Final = 4096
 _MAX_RECORD_ERRORS: Final = 1000
 """Maximum record errors reported per batch, to bound the response size."""
 
@@ -108,6 +110,7 @@ def validate(
     origin: AppendOrigin = _CLIENT,
     request_version: int = UNRESTRICTED_PRODUCE_VERSION,
     inline: bool = False,
+    pooled: bool = False,
 ) -> ValidatedBatch:
     """Validate one batch for a leader append. CPU-bound. On error the buffer is unchanged.
 
@@ -120,6 +123,7 @@ def validate(
         request_version: Produce request version.
         inline: Whether the caller is the event loop. Limits the work to about 0.5 ms, or a few milliseconds for hostile
             input. Otherwise, long work releases the GIL.
+        pooled: Whether the caller runs in a shared thread pool. Keeps the work proportional to the size of `records`.
 
     Returns:
         The final header, and a new buffer if the batch was copied or recompressed.
@@ -131,6 +135,7 @@ def validate(
         RecordTooLarge: The batch exceeds max.message.bytes.
         UnsupportedCompression: The request version does not support the codec.
         InlineLimitExceeded: `inline` is set and the batch needs more work. Call again in an executor, without `inline`.
+        PoolLimitExceeded: `pooled` is set and the batch needs more work. Call again in the serial executor.
     """
     size = len(records)
     if size < HEADER_SIZE:
@@ -160,7 +165,7 @@ def validate(
         return ValidatedBatch(header, None)
     _check_header(header, is_client)
 
-    data = _decompress_records(codec, view[HEADER_SIZE:], header, config, inline) if codec else records
+    data = _decompress_records(codec, view[HEADER_SIZE:], header, config, inline, pooled) if codec else records
     if inline and len(data) > max_inline_bytes:
         raise InlineLimitExceeded
     records_start = 0 if codec else HEADER_SIZE
@@ -265,13 +270,15 @@ def max_decompressed_size(config: LogConfig) -> int:
     return max(MAX_DECOMPRESSED_BYTES, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
 
 
-def _decompress_records(codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inline: bool) -> bytes:
+def _decompress_records(
+    codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inline: bool, pooled: bool
+) -> bytes:
     """Decompress the records, enforcing the batch limit and the optional per-record limit."""
     max_size = max_decompressed_size(config)
     if config.compression_type == "uncompressed":
         max_size = config.max_message_bytes  # anything larger could not be stored
     try:
-        record_bytes = decompress(codec, payload, max_size=max_size, inline=inline)
+        record_bytes = decompress(codec, payload, max_size=max_size, inline=inline, pooled=pooled)
     except CorruptBatch as error:
         raise CorruptRecord(f"Record batch is corrupt: {error}") from error
     except DecompressedTooLarge as size_error:
@@ -344,11 +351,13 @@ def _collect_record_errors(
         earliest, latest = -_MAX_INT64, _MAX_INT64
     errors: list[RecordError] = []
     has_timestamp_error = False
-    for index, record in enumerate(iter_uncompressed_records(header, memoryview(data)[records_start:])):
+    for index, record in enumerate(view_records(bytes(data), header.record_count, records_start, len(data))):
         if len(errors) == _MAX_RECORD_ERRORS:
             break
-        timestamp = record.timestamp
-        if is_compact and record.key is None:
+        if index and index % _RECORDS_PER_GIL_RELEASE == 0:
+            time.sleep(0)
+        timestamp = header.max_timestamp if has_append_time else header.base_timestamp + record.timestamp_delta
+        if is_compact and not record.has_key():
             errors.append(RecordError(index, "Compacted topic cannot accept message without key"))
         elif is_create_time and timestamp != NO_TIMESTAMP:
             if not earliest <= timestamp <= latest:

@@ -541,8 +541,8 @@ class BatchView:
         crc = crc32c(self.buffer[start:end] if self.size <= _CRC_COPY_BYTES else memoryview(self.buffer)[start:end])
         return crc == read_int32(self.buffer, self.start + CRC_OFFSET) & 0xFFFFFFFF
 
-    def records(self, max_size: int) -> list[RecordView]:
-        """Locate the records of a v2 batch, decompressing them if necessary.
+    def records(self, max_size: int) -> Iterator[RecordView]:
+        """Iterate over the records of a v2 batch, decompressing them if necessary.
 
         Args:
             max_size: Limit on the decompressed size, in bytes.

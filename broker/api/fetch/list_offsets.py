@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import asyncio
 import os.path
-from collections import Counter
+from collections import Counter, defaultdict
+from contextlib import suppress
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
@@ -42,6 +43,7 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
     OffsetForLeaderPartition,
     OffsetForLeaderTopicResult,
 )
+from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import LogClosed, StorageError, StorageFailure
 from odradek.storage.log.timestamp_search import TimestampSearch
 
@@ -94,6 +96,7 @@ class ListOffsetsApi:
     def __init__(self, partitions: PartitionManager, executors: Executors) -> None:
         self._partitions = partitions
         self._executors = executors
+        self._expensive_search_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -155,7 +158,7 @@ class ListOffsetsApi:
                 return result_or_search
             log, search_result = partition.log, None
             try:
-                search_result = await self._executors.run_io(os.path.dirname(log.path), result_or_search.run)
+                search_result = await self._search(os.path.dirname(log.path), result_or_search)
             except LogClosed:
                 continue  # a segment file was renamed during the search
             except StorageError:
@@ -164,6 +167,15 @@ class ListOffsetsApi:
             if log.is_search_valid(result_or_search) and partition.is_leader:
                 return search_result or NOT_FOUND
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
+
+    async def _search(self, log_dir: str, search: TimestampSearch) -> OffsetLookupResult | None:
+        """Run a search. If it reaches an expensive batch, repeat it where it delays no flush or ordinary search."""
+        search.run_expensive = None
+        with suppress(PoolLimitExceeded):
+            return await self._executors.run_io(log_dir, search.run)
+        search.run_expensive = self._executors.run_serial_blocking
+        async with self._expensive_search_locks[log_dir]:
+            return await self._executors.run_io(f"search:{log_dir}", search.run)
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:
         if isinstance(failure, StorageFailure):

@@ -12,7 +12,8 @@
 
 Batches are appended in request order, and a large request yields to the event loop between batches. They are validated
 on the event loop until one is too expensive for that, or until the time slice ends before a large compressed batch.
-That batch and the rest are validated in one executor call.
+That batch and the rest are validated in one executor call. A batch that expands too much for the CPU pool moves on to
+the serial executor.
 
 See KafkaApis.handleProduceRequest.
 """
@@ -57,6 +58,7 @@ from odradek.protocol.messages.produce import (
     PartitionProduceResponse,
 )
 from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, CODEC_MASK, HEADER, MAGIC_V2, header_from_fields
+from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import InvalidRecord, RecordValidationError, StorageError
 from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, validate
@@ -185,8 +187,7 @@ class ProduceApi:
             if must_yield and (append.validation is not None or not _is_worth_offloading(append)):
                 return True
             if append.validation is None and (must_yield or not _try_validate(append, version, now_ms, inline=True)):
-                validate_rest = partial(self._validate_all, appends[progress.position :], version)
-                progress.wait = partial(self._executors.run_cpu, validate_rest)
+                progress.wait = partial(self._validate_in_executor, appends[progress.position :], version)
                 break
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
@@ -300,12 +301,24 @@ class ProduceApi:
                 append.guard = result
         progress.appends = [append for append in appends if append.batch.error is None]
 
+    async def _validate_in_executor(self, appends: list[_Append], version: int) -> None:
+        """Validate at least the first batch."""
+        await self._executors.run_cpu(partial(self._validate_all, appends, version))
+        first = appends[0]
+        if first.validation is not None:
+            return
+        if first.batch.topic_name in self._internal_topics:  # coordinators load their records on the event loop
+            first.validation = InvalidRecord("Record batch expands too much for an internal topic")
+        else:
+            await self._executors.run_serial(partial(_try_validate, first, version, self._now_ms(), inline=False))
+
     def _validate_all(self, appends: list[_Append], version: int) -> None:
-        """Validate batches in an executor thread, while their handler waits. Validates at least the first."""
+        """Validate batches in the CPU pool, while their handler waits, until one is too expensive for it."""
         deadline_ns = self._monotonic_ns() + MAX_EXECUTOR_CALL_NS
         recompressed_bytes = 0
         for append in appends:
-            _try_validate(append, version, self._now_ms(), inline=False)
+            if not _try_validate(append, version, self._now_ms(), inline=False, pooled=True):
+                return
             if isinstance(append.validation, ValidatedBatch) and append.validation.buffer is not None:
                 recompressed_bytes += len(append.validation.buffer)
             if recompressed_bytes >= MAX_RECOMPRESSED_BYTES or self._monotonic_ns() >= deadline_ns:
@@ -364,13 +377,13 @@ class ProduceApi:
             call.node_endpoints = self._leader_hints.build_node_endpoints(leader_ids, NodeEndpoint, context)
 
 
-def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool) -> bool:
-    """Set `append.validation`, or return False if `inline` is set and the batch is too expensive for the event loop."""
+def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool, pooled: bool = False) -> bool:
+    """Set `append.validation`, or return False if the batch exceeds the `inline` or `pooled` limits."""
     try:
         append.validation = validate(
-            append.records, config=append.config, now_ms=now_ms, request_version=version, inline=inline
+            append.records, config=append.config, now_ms=now_ms, request_version=version, inline=inline, pooled=pooled
         )
-    except InlineLimitExceeded:
+    except (InlineLimitExceeded, PoolLimitExceeded):
         return False
     except StorageError as failure:
         failure.__cause__ = failure.__context__ = None  # tracebacks would keep the decompressed records alive

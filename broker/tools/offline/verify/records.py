@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
+
 from odradek.broker.tools.offline.dump.decoders import (
     decode_coordinator_record,
     decode_kraft_control_value,
@@ -64,9 +67,10 @@ class RecordChecker:
             _, max_timestamp_delta, _ = scan_records(records_data, header.record_count)
             self._check_max_timestamp(batch, header.base_timestamp + max_timestamp_delta)
             return header.record_count
-        records = list(iter_uncompressed_records(header, records_data))
+        records = partial(iter_uncompressed_records, header, bytes(records_data), omit_headers=True)
         previous_offset = header.base_offset - 1
-        for record in records:
+        max_timestamp = header.max_timestamp
+        for record in records():
             if not previous_offset < record.offset <= header.last_offset:
                 description = (
                     f"a record has offset {record.offset} after {previous_offset}, in a batch ending at "
@@ -75,14 +79,14 @@ class RecordChecker:
                 self._findings.add_error("records", self._path, description, batch.position)
                 return None
             previous_offset = record.offset
-        if records:
-            self._check_max_timestamp(batch, max(record.timestamp for record in records))
+            max_timestamp = max(max_timestamp, record.timestamp)
+        self._check_max_timestamp(batch, max_timestamp)
         if header.is_control:
-            if not self._check_control(batch.position, header, records):
+            if not self._check_control(batch.position, header, list(records())):
                 return None
         elif self._content_type is not LogContentType.USER_DATA:
-            self._decode_internal_records(batch.position, records)
-        return len(records)
+            self._decode_internal_records(batch.position, records())
+        return header.record_count
 
     def _check_max_timestamp(self, batch: FileBatch, max_timestamp: int) -> None:
         header = batch.header
@@ -126,7 +130,7 @@ class RecordChecker:
             return True
         return False
 
-    def _decode_internal_records(self, position: int, records: list[Record]) -> None:
+    def _decode_internal_records(self, position: int, records: Iterable[Record]) -> None:
         for record in records:
             try:
                 if self._content_type is LogContentType.METADATA:

@@ -23,7 +23,7 @@ def test_scan_matches_iter_records():
     records = [(*shape, *[()] * (3 - len(shape)), 1000 + 97 * n) for n, shape in enumerate(SHAPES * 20)]
     batch = bytes(build_batch(records, base_offset=5))
     header = parse_header(batch)
-    rows = view_records(batch, header.record_count, HEADER_SIZE, len(batch))
+    rows = list(view_records(batch, header.record_count, HEADER_SIZE, len(batch)))
     expected = list(iter_records(batch))
     assert [(5 + row.offset_delta, row.key(), not row.is_tombstone) for row in rows] == [
         (r.offset, r.key, r.value is not None) for r in expected
@@ -44,7 +44,7 @@ def test_deltas_of_every_length_are_read():
     section = b"".join(
         encode_record(min(n, (1 << 31) - 1), sign * n, b"k", b"v", ()) for n in deltas for sign in (1, -1)
     )
-    rows = view_records(section, 2 * len(deltas), 0, len(section))
+    rows = list(view_records(section, 2 * len(deltas), 0, len(section)))
     assert [row.timestamp_delta for row in rows] == [sign * n for n in deltas for sign in (1, -1)]
     assert [row.offset_delta for row in rows[::2]] == [min(n, (1 << 31) - 1) for n in deltas]
 
@@ -52,7 +52,7 @@ def test_deltas_of_every_length_are_read():
 def test_bytes_outside_range_are_ignored():
     batch = bytes(build_batch([(b"a", b"1"), (b"b", b"2")]))
     window = b"x" * 10 + batch + b"y" * 10
-    rows = view_records(window, 2, 10 + HEADER_SIZE, 10 + len(batch))
+    rows = list(view_records(window, 2, 10 + HEADER_SIZE, 10 + len(batch)))
     assert [row.key() for row in rows] == [b"a", b"b"]
 
 
@@ -60,13 +60,13 @@ def test_bytes_outside_range_are_ignored():
 def test_wrong_record_count_is_rejected(count):
     batch = bytes(build_batch([(b"a", b"1"), (b"b", b"2")]))
     with pytest.raises(InvalidBatch):
-        view_records(batch, count, HEADER_SIZE, len(batch))
+        list(view_records(batch, count, HEADER_SIZE, len(batch)))
 
 
 @pytest.mark.parametrize("section", [b"", b"\x01", b"\x0c\0\0\0\x7e", b"\x0c\0\0\0\x0e\x01\0", b"\x80", b"\x06\0\0\0"])
 def test_malformed_record_is_rejected(section):
     with pytest.raises(InvalidBatch):
-        view_records(section, 1, 0, len(section))
+        list(view_records(section, 1, 0, len(section)))
 
 
 @pytest.mark.parametrize(("read", "size"), [(read_int32, 4), (read_int64, 8)])

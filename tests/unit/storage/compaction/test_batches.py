@@ -29,8 +29,12 @@ def build(codec=0, **fields):
 def rebuild(batch: bytes, *indexes: int, horizon: int | None = None, level: int | None = None) -> bytes:
     header = parse_header(batch)
     section = bytes(decompress(header.codec, batch[HEADER_SIZE:]))
-    rows = view_records(section, header.record_count, 0, len(section))
-    return bytes(rebuild_batch(header, [rows[n] for n in indexes], new_horizon_ms=horizon, compression_level=level))
+    rows = list(view_records(section, header.record_count, 0, len(section)))
+    return bytes(
+        rebuild_batch(
+            header, section, [rows[n].start for n in indexes], new_horizon_ms=horizon, compression_level=level
+        )
+    )
 
 
 @pytest.mark.parametrize("codec", range(5))
@@ -115,7 +119,7 @@ def test_rebuilt_batches_match_kafka_byte_for_byte():
         batch = bytes.fromhex(text)
         header = parse_header(batch)
         kept = {int(offset) for offset in offsets.split(",") if offset != "-"}
-        rows = view_records(batch, header.record_count, HEADER_SIZE, len(batch))
+        rows = list(view_records(batch, header.record_count, HEADER_SIZE, len(batch)))
         retained = [row for row in rows if header.base_offset + row.offset_delta in kept]
         needs_horizon = is_discardable_marker == "1" or any(row.is_tombstone for row in retained)
         if not retained:
@@ -124,7 +128,9 @@ def test_rebuilt_batches_match_kafka_byte_for_byte():
             new = batch
         else:
             horizon = int(now_ms) + int(retention_ms) if needs_horizon else None
-            new = rebuild_batch(header, retained, new_horizon_ms=horizon, compression_level=None)
+            new = rebuild_batch(
+                header, batch, [row.start for row in retained], new_horizon_ms=horizon, compression_level=None
+            )
         assert (bytes(new).hex() or "-") == expected
 
 

@@ -8,6 +8,7 @@ import lz4.frame
 import pytest
 import xxhash
 
+from odradek._compiled import is_compiled
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import BatchHeader, TimestampType, has_valid_crc, parse_header
 from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
@@ -356,7 +357,7 @@ def test_result_header_is_batch_header():
 
 @pytest.mark.parametrize("codec", CompressionType)
 def test_ordinary_batch_is_validated_inline(codec):
-    count = 500 if codec else 8000
+    count = (500 if codec else 8000) if is_compiled() else 200
     batch = build_batch([(b"key", bytes(100), [("h", b"v")] * 3)] * count, timestamp=NOW, codec=codec)
     result = accept(batch, inline=True)
     assert (result.header, result.buffer) == (parse_header(batch), None)
@@ -382,6 +383,11 @@ def test_expensive_batch_is_unchanged_inline_and_accepted_in_executor(records, c
     )
     assert_rejected(InlineLimitExceeded, batch, config, inline=True)
     assert accept(batch, config).header.max_timestamp == NOW
+
+
+@pytest.mark.pure
+def test_pure_python_scans_fewer_records_inline():
+    assert_rejected(InlineLimitExceeded, make_batch(*[b"v"] * 5000), inline=True)
 
 
 @pytest.mark.parametrize(("count", "inline_error"), [(3, InvalidTimestamp), (2000, InlineLimitExceeded)])

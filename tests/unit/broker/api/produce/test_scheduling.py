@@ -109,7 +109,7 @@ async def test_topic_recreated_during_validation_does_not_receive_the_batch(serv
 
 
 @pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize(("size", "call_count"), [(1000, 0), (4 << 20, 1)])
+@pytest.mark.parametrize(("size", "call_count"), [(1000, 0), ((1 << 20) + 100, 1)])
 async def test_decompression_needs_at_most_one_executor_call(server, peer, cpu, codec, size, call_count):
     server.host.create("t", config=LogConfig(message_timestamp_type="LogAppendTime"))  # validation patches the batch
     await peer.exchange(produce("t", "t", "t", value=bytes(size), codec=codec))
@@ -135,5 +135,20 @@ async def test_executor_call_ends_at_its_time_limit(server, peer, cpu):
 async def test_executor_call_ends_at_its_memory_limit(server, peer, cpu):
     server.executors.open()
     server.host.create("t", config=LogConfig(compression_type="uncompressed", max_message_bytes=MAX_RECOMPRESSED_BYTES))
-    await peer.exchange(produce(*["t"] * 9, value=bytes(MAX_RECOMPRESSED_BYTES // 8), codec=CompressionType.ZSTD))
-    assert (peer.results, cpu.call_count) == ([(0, offset) for offset in range(9)], 2)
+    await peer.exchange(produce(*["t"] * 33, value=bytes(MAX_RECOMPRESSED_BYTES // 32), codec=CompressionType.ZSTD))
+    assert (peer.results, cpu.call_count) == ([(0, offset) for offset in range(33)], 2)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+async def test_decompression_bomb_does_not_occupy_the_cpu_pool(server, peer, codec):
+    serial = CpuPool()
+    serial.gate.clear()
+    server.executors.run_serial = serial.run
+    server.host.create("t", config=RECOMPRESSED)
+    await peer.exchange(produce("plain", "plain", value=bytes(9 << 20), codec=codec))
+    other = server.connect()
+    await other.exchange(produce("t", value=bytes(500_000), codec=codec))
+    assert (peer.results, other.results) == ([], [(0, 0)])
+    serial.gate.set()
+    await peer.exchange()
+    assert (peer.results, serial.call_count) == ([(0, 0), (0, 1)], 2)
