@@ -75,6 +75,7 @@ MODULES = (
     "odradek.storage.log.state",
     "odradek.storage.log.validator",
     "odradek.storage.producers.state",
+    "odradek.storage.segment.damage",
     "odradek.storage.segment.indexes",
     "odradek.storage.segment.local_log",
     "odradek.storage.segment.log_file",

@@ -1,0 +1,391 @@
+"""Iteration over the intact batches and damaged ranges of a `.log`, with resynchronisation after damage.
+
+The CRC does not cover the base offset, length, leader epoch or magic. The length and magic are restored by finding the
+end at which the CRC matches, and the other two are checked against the neighbouring batches. A base offset that moves
+within a gap left by compaction cannot be detected.
+
+A record value may itself contain valid batches. The end of a damaged batch is therefore taken from its CRC, its length
+or its record lengths where possible. A search is the last resort, and it skips batches that do not fit their
+surroundings. The work is linear in the file size: when the budget is spent, the rest is one damaged range.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from odradek.protocol.records.batch import (
+    CRC_DATA_START,
+    HEADER,
+    HEADER_SIZE,
+    LOG_OVERHEAD,
+    MAGIC_OFFSET,
+    MAGIC_V2,
+    OFFSET_LENGTH_EPOCH,
+    PREFIX_SIZE,
+    BatchHeader,
+    header_from_fields,
+)
+from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
+from odradek.protocol.records.crc import crc32c
+from odradek.protocol.records.errors import CorruptBatch, RecordsError
+from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, MIN_LEGACY_SIZE, BatchView, LogFile
+from odradek.storage.segment.names import MAX_OFFSET
+
+WINDOW_BYTES: Final = 1 << 20  # a window larger than the CPU caches gains nothing
+MAX_EPOCH: Final = (1 << 31) - 1
+UNUSED_SPACE: Final = "unused space"
+"""The reason of a range of zeros at the end of the file, as preallocation leaves after a crash."""
+
+_SEARCH_BYTES: Final = 1 << 14
+_MAX_END_CANDIDATES: Final = 16
+_MAX_EMBEDDED_BYTES: Final = 16 << 20  # a longer run of batches is not taken for a record value
+_CANDIDATE_COST: Final = 256  # the budget charged for each header that a search examines, in bytes
+# The magic, CRC and attributes of a v2 batch; or the length, CRC, magic and attributes of a legacy message.
+_V2_PATTERN: Final = re.compile(rb"\x02(?=....\x00[\x00-\x7f]{2})", re.DOTALL)
+_ANY_PATTERN: Final = re.compile(
+    _V2_PATTERN.pattern + rb"|[\x00\x01](?<=\x00(?!\x00\x00[\x00-\x0d])........)(?=[\x00-\x03\x08-\x0b])", re.DOTALL
+)
+
+
+class DamagedRange(NamedTuple):
+    """Consecutive bytes of a `.log` that are not valid batches."""
+
+    position: int
+    size: int
+    first_offset: int
+    """The offset after the previous intact batch."""
+    end_offset: int | None
+    """The offset after the affected ones, or None if nothing intact follows and the segment's end is unknown."""
+    reason: str
+    header: BatchHeader | None = None
+    """The unverified header, if the range is exactly one batch."""
+    restored: BatchView | None = None
+    """The corrected batch, if only its first PREFIX_SIZE bytes were damaged. No records are lost in that case."""
+
+    @property
+    def end_position(self) -> int:
+        """The position after the range."""
+        return self.position + self.size
+
+
+def iter_segment(
+    log: LogFile, base_offset: int, end_offset: int | None = None, *, position: int = 0, max_epoch: int = MAX_EPOCH
+) -> Iterator[BatchView | DamagedRange]:
+    """Yield the intact batches and damaged ranges that together cover a `.log`. Blocks on disk I/O; never writes.
+
+    Args:
+        log: The file, with its size set.
+        base_offset: The lowest offset that the first batch may have.
+        end_offset: An offset above all batches, such as the next segment's base offset; None if unknown.
+        position: Batch boundary to start from.
+        max_epoch: The highest leader epoch that a batch can have, if known.
+
+    Returns:
+        The items in file order, with increasing offsets. Only the header of an intact batch larger than WINDOW_BYTES
+        is in its buffer; read the rest with `log.read`.
+
+    Raises:
+        OSError: A read failed.
+    """
+    scanner = _Scanner(log, base_offset, MAX_OFFSET if end_offset is None else end_offset, max_epoch)
+    pending: DamagedRange | None = None
+    while position < log.size:
+        item = scanner.read_item(position)
+        if isinstance(item, BatchView):
+            position += item.size
+            first_offset = item.base_offset
+        else:
+            position += item.size
+            first_offset = item.first_offset
+            if item.restored is None and item.reason != UNUSED_SPACE:
+                pending = item if pending is None else _extend(pending, position)
+                continue
+            if item.restored is None:
+                yield from _with_end(pending, end_offset)
+                pending = item
+                continue
+        if pending is not None:
+            yield from _with_end(pending, first_offset)
+            pending = None
+        yield item
+    yield from _with_end(pending, end_offset)
+
+
+def _extend(damage: DamagedRange, end_position: int) -> DamagedRange:
+    return damage._replace(size=end_position - damage.position, header=None)
+
+
+def _with_end(damage: DamagedRange | None, end_offset: int | None) -> list[DamagedRange]:
+    return [] if damage is None else [damage._replace(end_offset=end_offset)]
+
+
+class _Scanner:
+    """Classifies the bytes at successive positions, tracking the expected offset and leader epoch."""
+
+    def __init__(self, log: LogFile, next_offset: int, end_offset: int, max_epoch: int) -> None:
+        self._log = log
+        self._next_offset = next_offset
+        self._end_offset = end_offset
+        self._max_epoch = max_epoch
+        self._epoch = -1
+        self._has_seen_v2 = False
+        self._window = b""
+        self._window_position = 0
+        self._budget = 64 * log.size + (16 << 20)
+        self._zeros_position = -1
+
+    def read_item(self, position: int) -> BatchView | DamagedRange:
+        """Return the batch or the damage that starts at `position`."""
+        batch = self._batch_at(position, WINDOW_BYTES)
+        reason = ""
+        if batch is not None and position + batch.size <= self._log.size:
+            if batch.start + batch.size > len(batch.buffer) and batch.size <= WINDOW_BYTES:
+                # Large batches are read one at a time, because a partial batch at the end of a window is read twice.
+                self._fill(position, batch.size + HEADER_SIZE if batch.size > WINDOW_BYTES // 8 else WINDOW_BYTES)
+                batch = BatchView(self._window, 0, position)
+            if not self._has_valid_crc(batch):
+                reason = "wrong CRC"
+        else:
+            reason = "invalid header" if batch is None and position + HEADER_SIZE <= self._log.size else "torn batch"
+        if reason or batch is None:
+            return self._read_damage(position, reason)
+        if (
+            batch.base_offset == self._next_offset
+            and batch.leader_epoch == self._epoch
+            and batch.base_offset <= batch.last_offset < self._end_offset
+        ):
+            self._next_offset = batch.last_offset + 1
+            return batch
+        return self._check_prefix(batch, "")
+
+    # --- fields outside the CRC ---
+
+    def _check_prefix(self, batch: BatchView, reason: str) -> BatchView | DamagedRange:
+        """Check the base offset and leader epoch of a batch that has a valid CRC."""
+        following = self._batch_after(batch)
+        base_offset = self._infer_base_offset(batch, following)
+        if base_offset < 0:
+            return DamagedRange(batch.position, batch.size, self._next_offset, None, "wrong offset", batch.header())
+        epoch = self._infer_epoch(batch, following)
+        self._next_offset = base_offset + batch.last_offset - batch.base_offset + 1
+        self._epoch, self._has_seen_v2 = epoch, not batch.is_legacy
+        if base_offset != batch.base_offset:
+            reason = "wrong offset"
+        elif epoch != batch.leader_epoch:
+            reason = "wrong leader epoch"
+        if not reason:
+            return batch
+        prefix = OFFSET_LENGTH_EPOCH.pack(base_offset, batch.size - LOG_OVERHEAD, epoch) + bytes([MAGIC_V2])
+        restored = self._with_prefix(batch.position, batch.size, prefix[:LOG_OVERHEAD] if batch.is_legacy else prefix)
+        return DamagedRange(
+            batch.position, batch.size, base_offset, self._next_offset, reason, restored.header(), restored
+        )
+
+    def _infer_base_offset(self, batch: BatchView, following: BatchView | None) -> int:
+        """Return the true base offset, or -1 if the stored one is wrong and the neighbours do not determine it."""
+        expected, limit, count = self._next_offset, self._end_offset, batch.last_offset - batch.base_offset + 1
+        if count <= 0:
+            return -1
+        is_in_range = expected <= batch.base_offset and batch.last_offset < limit
+        if following is not None and expected + count <= following.base_offset < limit:
+            limit = following.base_offset
+            if is_in_range and batch.last_offset >= limit:  # one of the two batches is wrong
+                third = self._batch_after(following)
+                space = (self._end_offset if third is None else third.base_offset) - batch.last_offset - 1
+                is_in_range = space == following.last_offset - limit + 1 or not self._has_valid_crc(following)
+        if is_in_range:
+            return batch.base_offset
+        return expected if expected + count == limit else -1
+
+    def _infer_epoch(self, batch: BatchView, following: BatchView | None) -> int:
+        """Return the stored leader epoch if it is in order, otherwise that of a neighbour."""
+        epoch, previous, limit = batch.leader_epoch, self._epoch, self._max_epoch
+        if epoch in (previous, -1):
+            return epoch
+        neighbour = previous
+        if following is not None and max(previous, 0) <= following.leader_epoch <= limit:
+            if following.leader_epoch == epoch:
+                return epoch
+            third = self._batch_after(following)
+            if (third is None or third.leader_epoch != epoch) and self._has_valid_crc(following):
+                limit = following.leader_epoch
+                neighbour = previous if previous >= 0 else limit
+        return epoch if previous <= epoch <= limit else neighbour
+
+    def _with_prefix(self, position: int, size: int, prefix: bytes) -> BatchView:
+        return BatchView(prefix + self._log.read(position + len(prefix), size - len(prefix)), 0, position)
+
+    # --- finding the end of damage ---
+
+    def _read_damage(self, position: int, reason: str) -> BatchView | DamagedRange:
+        size = self._log.size
+        if position >= self._find_trailing_zeros():
+            return DamagedRange(position, size - position, self._next_offset, None, UNUSED_SPACE)
+        data = self._log.read(position, HEADER_SIZE)
+        if len(data) < HEADER_SIZE or self._budget < 0:
+            return DamagedRange(position, size - position, self._next_offset, None, reason)
+        header = header_from_fields(HEADER.unpack(data))
+        records_end = self._skip_records(position + HEADER_SIZE)
+        restored = self._restore_framing(position, header, records_end)
+        if restored is not None:
+            return self._check_prefix(restored, "wrong length" if header.magic == MAGIC_V2 else "wrong magic")
+        batch = self._batch_at(position)
+        end = position + header.size_bytes
+        has_records = records_end > position + HEADER_SIZE
+        if has_records and records_end < end and self._is_valid_batch(records_end):
+            end = records_end
+        elif batch is None or not self._is_in_range(batch) or batch.is_legacy:
+            end = records_end if has_records else position + 1
+            end = end if has_records and self._is_valid_batch(end) else self._search(end)
+        is_one_batch = batch is not None and position + batch.size == end <= size
+        stored_header = batch.header() if batch is not None and is_one_batch else None
+        return DamagedRange(position, min(end, size) - position, self._next_offset, None, reason, stored_header)
+
+    def _restore_framing(self, position: int, header: BatchHeader, records_end: int) -> BatchView | None:
+        """Return the v2 batch at `position` with the length at which its CRC matches, if there is one."""
+        if not 0 <= header.record_count <= header.last_offset_delta + 1 or header.attributes >> 7:
+            return None
+        ends = [records_end, position + header.size_bytes]
+        if header.codec:
+            end = position + HEADER_SIZE
+            for _ in range(_MAX_END_CANDIDATES):
+                end = self._find_batch(end + 1)
+                ends.append(end)
+            if end == self._log.size:  # the batch may end in zeros and be followed by unused space
+                ends += range(self._zeros_position, self._zeros_position + _MAX_END_CANDIDATES)
+        crc, start = 0, position + CRC_DATA_START
+        for end in sorted(set(ends)):
+            if not position + HEADER_SIZE <= end <= self._log.size:
+                continue
+            crc, start = self._checksum(start, end, crc, False), end
+            if crc == header.crc:
+                length = end - position - LOG_OVERHEAD
+                prefix = OFFSET_LENGTH_EPOCH.pack(header.base_offset, length, header.partition_leader_epoch)
+                batch = self._with_prefix(position, end - position, prefix + bytes([MAGIC_V2]))
+                try:
+                    batch.records(MAX_DECOMPRESSED_BYTES)  # a producer can make a part of a batch match the CRC
+                except RecordsError:
+                    continue
+                return batch
+        return None
+
+    def _skip_records(self, position: int) -> int:
+        """Return the end of the uncompressed records at `position`, without relying on their batch header."""
+        previous_delta = -1
+        while position < self._log.size:
+            start = self._buffer(position, HEADER_WINDOW_BYTES)
+            try:
+                length, body = read_varint(self._window, start)
+                delta: int = read_varint(self._window, read_varlong(self._window, body + 1)[1])[0]
+            except (RecordsError, IndexError):
+                break
+            end = position + int(body) - start + int(length)
+            if length < 6 or self._window[body] or delta <= previous_delta or end > self._log.size:
+                break
+            position, previous_delta = end, delta
+            self._budget -= PREFIX_SIZE
+        return position
+
+    def _search(self, position: int) -> int:
+        """Return the position of the next batch that is not part of a record value, or the file size."""
+        size = self._log.size
+        start = self._find_batch(position)
+        while start < size:
+            end, next_offset = start, 0
+            batch = self._batch_at(start)
+            while batch is not None and batch.base_offset >= next_offset and self._is_valid_batch(end):
+                end, next_offset = end + batch.size, batch.last_offset + 1
+                if end == size or end - start > _MAX_EMBEDDED_BYTES:
+                    return start
+                batch = self._batch_at(end)
+            # The run of batches ends either at further damage, or at the end of the value that contains it.
+            next_start = self._find_batch(max(end, start + 1))
+            following = self._batch_at(next_start)
+            value_length = encode_varint(end - start)
+            is_embedded = (
+                self._log.read(max(start - len(value_length), 0), len(value_length)) == value_length
+                or 0 < next_start - end < MIN_LEGACY_SIZE
+                or (next_start > end and following is not None and following.base_offset < next_offset)
+            )
+            if not is_embedded:
+                break
+            start = next_start
+        return start
+
+    def _find_batch(self, position: int) -> int:
+        """Return the first position with a valid CRC and possible offsets, or the file size."""
+        pattern = _V2_PATTERN if self._has_seen_v2 else _ANY_PATTERN
+        while position < self._find_trailing_zeros() and self._budget >= 0:
+            data = self._log.read(position, _SEARCH_BYTES + HEADER_SIZE)
+            if data.count(0) < len(data):
+                for match in pattern.finditer(data, MAGIC_OFFSET):
+                    self._budget -= _CANDIDATE_COST
+                    candidate = position + match.start() - MAGIC_OFFSET
+                    if self._budget >= 0 and self._is_valid_batch(candidate):
+                        return candidate
+            position += _SEARCH_BYTES
+            self._budget -= _SEARCH_BYTES
+        return self._log.size
+
+    def _find_trailing_zeros(self) -> int:
+        """Return the position from which the file contains only zeros."""
+        end = self._log.size
+        while self._zeros_position < 0:
+            start = max(end - WINDOW_BYTES, 0)
+            data = self._log.read(start, end - start)
+            if not start or data != bytes(len(data)):
+                self._zeros_position = start + len(data.rstrip(b"\0"))
+            end = start
+        return self._zeros_position
+
+    # --- reading ---
+
+    def _is_in_range(self, batch: BatchView) -> bool:
+        return self._next_offset <= batch.base_offset < min(self._end_offset, self._next_offset + (1 << 32))
+
+    def _is_valid_batch(self, position: int) -> bool:
+        batch = self._batch_at(position)
+        return batch is not None and self._is_in_range(batch) and self._has_valid_crc(batch)
+
+    def _has_valid_crc(self, batch: BatchView) -> bool:
+        """Check the CRC. A batch that exceeds its buffer is read in chunks, because its length may be corrupt."""
+        if batch.start + batch.size <= len(batch.buffer):
+            self._budget -= batch.size
+            return batch.has_valid_crc()
+        start, end = batch.position + (MAGIC_OFFSET if batch.is_legacy else CRC_DATA_START), batch.position + batch.size
+        return end <= self._log.size and self._checksum(start, end, 0, batch.is_legacy) == batch.header().crc
+
+    def _checksum(self, start: int, end: int, crc: int, is_legacy: bool) -> int:
+        self._budget -= end - start
+        for position in range(start, end, WINDOW_BYTES):
+            data = self._log.read(position, min(WINDOW_BYTES, end - position))
+            crc = crc32(data, crc) if is_legacy else crc32c(data, crc)
+        return crc
+
+    def _batch_after(self, batch: BatchView) -> BatchView | None:
+        return self._batch_at(batch.position + batch.size)
+
+    def _batch_at(self, position: int, read_bytes: int = HEADER_WINDOW_BYTES) -> BatchView | None:
+        """Return the unverified batch at `position`, or None if its header is invalid."""
+        if position >= self._log.size:
+            return None
+        start = self._buffer(position, read_bytes)
+        try:
+            return BatchView(self._window, start, position)
+        except CorruptBatch:
+            return None
+
+    def _buffer(self, position: int, read_bytes: int) -> int:
+        """Make the window cover a header at `position`, and return its position in the window."""
+        start = position - self._window_position
+        if start >= 0 and start + HEADER_SIZE <= len(self._window):
+            return start
+        self._fill(position, read_bytes)
+        return 0
+
+    def _fill(self, position: int, size: int) -> None:
+        self._window, self._window_position = self._log.read(position, size), position

@@ -1,0 +1,90 @@
+"""Resynchronisation after damage in a segment, and the quarantine."""
+
+import struct
+
+import pytest
+
+from odradek.storage.segment.damage import UNUSED_SPACE, DamagedRange, iter_segment
+from odradek.storage.segment.log_file import LogFile
+from odradek.storage.segment.quarantine import quarantine
+from tests.support import batches
+
+
+@pytest.fixture
+def scan(fs, tmp_path):
+    """Return a function that splits file content into its usable batches and its damaged ranges."""
+
+    def scanner(content, end_offset=None, **options):
+        (tmp_path / "log").write_bytes(content)
+        log = LogFile(fs, str(tmp_path / "log"), len(content))
+        items = list(iter_segment(log, 0, end_offset, **options))
+        log.close()
+        assert [item.position for item in items] + [len(content)] == [0] + [item.position + item.size for item in items]
+        usable = [item.restored if isinstance(item, DamagedRange) else item for item in items]
+        return [bytes(batch.data()) for batch in usable if batch], [i for i in items if isinstance(i, DamagedRange)]
+
+    return scanner
+
+
+def batch(offset, value=b"value", **options):
+    return batches.from_values(value, b"second", base_offset=offset, partition_leader_epoch=3, **options)
+
+
+@pytest.mark.parametrize("codec", [batches.NONE, batches.GZIP])
+@pytest.mark.parametrize("index", [1, 2, 3])
+def test_a_flipped_bit_costs_at_most_its_batch(scan, codec, index):
+    log = [batch(offset, batch(offset + 2), codec=codec) for offset in range(0, 8, 2)]
+    start = len(b"".join(log[:index]))
+    for bit in [*range(17 * 8), *range(17 * 8, len(log[index]) * 8, 7)]:
+        content = bytearray(b"".join(log))
+        content[start + bit // 8] ^= 1 << bit % 8
+        usable, damage = scan(content, 8, max_epoch=3)
+        assert usable == (log if bit < 17 * 8 else log[:index] + log[index + 1 :]), bit
+        assert [found[:4] for found in damage] == [(start, len(log[index]), 2 * index, 2 * index + 2)], bit
+
+
+@pytest.mark.parametrize("prefix", [b"", b"envelope"])
+@pytest.mark.parametrize("embedded_offset", [0, 2, 4, 100])
+@pytest.mark.parametrize("garbage", [bytes(61), b"\xff" * 65])
+def test_a_batch_in_a_record_value_is_skipped(scan, prefix, embedded_offset, garbage):
+    host = batch(2, prefix + batch(embedded_offset, b"forged"))
+    assert scan(batch(0) + garbage + host[len(garbage) :] + batch(4))[0] == [batch(0), batch(4)]
+    assert scan(batch(0) + host[:-14])[0] == [batch(0)]
+
+
+def test_batches_between_two_damaged_ranges_are_kept(scan):
+    usable, damage = scan(batch(0) + bytes(100) + batch(4) + b"\xff" * 100 + batch(10) + bytes(5000))
+    assert usable == [batch(0), batch(4), batch(10)]
+    assert [found[2:4] for found in damage] == [(2, 4), (6, 10), (12, None)]
+    assert damage[-1].reason == UNUSED_SPACE
+
+
+@pytest.mark.parametrize("magic", [0, 1])
+def test_legacy_messages_after_damage_are_kept(scan, magic):
+    log = [batches.legacy_message(b"v" * 50, magic=magic, offset=offset) for offset in range(3)]
+    assert scan(log[0] + b"\xff" * len(log[1]) + log[2])[0] == [log[0], log[2]]
+
+
+def test_false_headers_cost_linear_work(fs, scan, monkeypatch):
+    content = b"\xff" * 70 + (struct.pack(">qi", 0, 1 << 19) + batch(0)[12:64]) * (1 << 14)
+    file = fs.open(__file__, writable=False)
+    file.close()
+    read_at, sizes = type(file).read_at, []
+    monkeypatch.setattr(type(file), "read_at", lambda self, size, at: sizes.append(size) or read_at(self, size, at))
+    assert scan(content)[0] == []
+    assert 0 < sum(sizes) < 100 * len(content)
+
+
+def test_the_quarantine_is_bounded_but_keeps_the_newest_copy_and_originals(fs, tmp_path):
+    path = tmp_path / "0.log"
+    path.write_bytes(b"0123456789")
+
+    def save(*byte_range, **options):
+        quarantine(fs, str(path), *byte_range, **options)
+        return [file.read_bytes() for file in sorted(tmp_path.glob("quarantine/*"))]
+
+    assert save(9) == [b"9"]
+    assert save(0, 2, max_bytes=4) == [b"9", b"01"]
+    assert save(2, 4, max_bytes=4) == [b"9", b"01", b"23"]
+    assert save(4, 6, max_bytes=4) == [b"9", b"23", b"45"]
+    assert save(max_bytes=4) == [b"9", b"0123456789"]
