@@ -149,6 +149,7 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         metadata_delete_delay_ms=get("internal.metadata.delete.delay.millis"),
         unstable_api_versions_enable=get("unstable.api.versions.enable"),
         authorizer_class_name=get("authorizer.class.name"),
+        allow_unsupported=get("odradek.allow.unsupported"),
         telemetry_max_bytes=get("telemetry.max.bytes"),
         http_listener=_parse_http_listener(get("odradek.http.listener")),
         logger_levels=_parse_logger_levels(get("odradek.logger.levels")),

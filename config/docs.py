@@ -121,7 +121,16 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         build(recorder)
     cordoned_log_dirs(recorder)
     # The builders above do not read these keys under the default config, but the keys do have an effect.
-    recorder.accessed_keys |= {("broker", name) for name in ("broker.id", "log.dirs", "process.roles")}
+    recorder.accessed_keys |= {
+        ("broker", name)
+        for name in (
+            "broker.id",
+            "log.dirs",
+            "process.roles",
+            "controller.quorum.voters",
+            "remote.log.storage.system.enable",
+        )
+    }
     recorder.accessed_keys |= {(config_key.scope, name) for name, config_key in CLIENT_METRICS_KEYS.items()}
     unimplemented = {(scope, name) for scope, names in UNIMPLEMENTED_KEYS.items() for name in names}
     for config_keys, names in ((TOPIC_KEYS, UNIMPLEMENTED_KEYS["topic"]), (BROKER_KEYS, UNIMPLEMENTED_KEYS["broker"])):

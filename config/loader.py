@@ -15,6 +15,7 @@ from odradek.config.builders import build_broker_config, build_network_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
@@ -113,15 +114,16 @@ def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = BUIL
         build_broker_config(resolver)
     except InvalidConfig as error:
         raise InvalidConfig(_collapse_whitespace(error.message)) from error
-    if resolver.get("authorizer.class.name"):
+    for name, feature in (("authorizer.class.name", "acls"), ("remote.log.storage.system.enable", "tiered-storage")):
+        if resolver.get(name):
+            reason = f"{name} is set, but {UNSUPPORTED_FEATURES[feature]}"
+            if feature not in resolver.get("odradek.allow.unsupported"):
+                raise InvalidConfig(f"{reason}; to accept this, add {feature} to odradek.allow.unsupported")
+            warnings.append(reason)
+    if (factor := resolver.get("default.replication.factor")) > 1:
         warnings.append(
-            "authorizer.class.name only enables storing and listing ACLs in this version: ACLs are not enforced"
-        )
-    if resolver.get("remote.log.storage.system.enable"):
-        warnings.append("remote.log.storage.system.enable has no effect in this version: all data stays on local disks")
-    if len(resolver.get("controller.quorum.voters")) > 1:
-        warnings.append(
-            "controller.quorum.voters lists several nodes, but this version supports only single-node clusters"
+            f"default.replication.factor is {factor}, but there is only one broker, so topics cannot be created "
+            "automatically or with the default replication factor; set it to 1"
         )
     return LoadedConfig(resolver, tuple(warnings))
 
@@ -174,8 +176,14 @@ def _derive_listeners(advertised: SourcedValue) -> SourcedValue:
 
 def _check_roles(resolver: ConfigResolver) -> None:
     roles = resolver.get("process.roles")
-    if roles is not None and "broker" not in roles:
-        raise invalid_value("process.roles", ",".join(roles), "controller-only mode is not supported; add broker")
+    if roles is not None and set(roles) != {"broker", "controller"}:
+        raise invalid_value(
+            "process.roles", ",".join(roles), "only a combined node is supported; use broker,controller"
+        )
+    voters, node_id = resolver.get("controller.quorum.voters"), resolver.get("node.id")
+    if any(not re.match(f"0*{node_id}@", voter) for voter in voters):
+        reason = f"only single-node clusters are supported, so node.id {node_id} must be the only voter"
+        raise invalid_value("controller.quorum.voters", ",".join(voters), reason)
 
 
 def _collapse_whitespace(text: str) -> str:

@@ -269,6 +269,7 @@ class BrokerConfig(NamedTuple):
     metadata_delete_delay_ms: int = 60_000
     unstable_api_versions_enable: bool = False
     authorizer_class_name: str = ""
+    allow_unsupported: tuple[str, ...] = ()
     telemetry_max_bytes: int = 1_048_576
     http_listener: tuple[str, int] | None = ("127.0.0.1", 9404)
     logger_levels: tuple[tuple[str, str], ...] = ()

@@ -67,6 +67,7 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     metadata.TopicDeletionDisabled: ErrorCode.TOPIC_DELETION_DISABLED,
     metadata.ControllerClosed: ErrorCode.NOT_CONTROLLER,
     metadata.UnsupportedMetadataVersion: ErrorCode.KAFKA_STORAGE_ERROR,
+    metadata.UnsupportedCluster: ErrorCode.KAFKA_STORAGE_ERROR,
     metadata.UnsupportedVoterSet: ErrorCode.KAFKA_STORAGE_ERROR,
     metadata.CorruptMetadata: ErrorCode.KAFKA_STORAGE_ERROR,
     # coordinators

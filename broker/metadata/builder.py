@@ -52,6 +52,7 @@ from odradek.protocol.stored.cluster import (
 )
 
 NO_LEADER_CHANGE = -2
+ZK_MIGRATION_KEY = ("ZooKeeper migration",)
 
 MetadataRecord = object
 """Any message of `odradek.protocol.stored.cluster`."""
@@ -237,7 +238,7 @@ class MetadataImageBuilder:
                 del self._mutable_brokers()[record.broker_id]
             case ClearElrRecord():
                 self._replay_clear_elr(record, offset)
-            case NoOpRecord() | ZkMigrationStateRecord():
+            case NoOpRecord():
                 pass
             case _:
                 if not self._access.replay(record):
@@ -436,4 +437,6 @@ def uninterpreted_record_key(record: MetadataRecord) -> UninterpretedRecordKey:
             return ("token", record.token_id)
         case RegisterControllerRecord():
             return ("controller", str(record.controller_id))
+        case ZkMigrationStateRecord():
+            return ZK_MIGRATION_KEY
     raise CorruptMetadata(f"cannot replay record type {type(record).__name__}")

@@ -116,6 +116,10 @@ class UnsupportedVoterSet(MetadataError):
     """This node is not the only voter of the quorum that wrote the metadata log."""
 
 
+class UnsupportedCluster(MetadataError):
+    """The log directories belong to a Kafka cluster that depends on a feature that this broker lacks."""
+
+
 class CorruptMetadata(MetadataError):
     """The metadata log or a snapshot cannot be replayed."""
 

@@ -1,7 +1,7 @@
 """Supported, bootstrap and finalized feature levels.
 
 Share groups, streams groups and eligible leader replicas are not implemented, so those features are neither supported
-nor finalized. Higher levels in a log imported from Apache Kafka are preserved, but clients only see supported levels. A
+nor finalized. Their levels in a log imported from Apache Kafka are preserved, but are not reported to clients. A
 feature that is absent from the log is at level 0 until an administrator upgrades it.
 
 Source: QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
@@ -9,7 +9,7 @@ Source: QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from odradek.broker.metadata.errors import UnsupportedMetadataVersion
 from odradek.broker.metadata.image import FeatureRange, MetadataImage
@@ -30,6 +30,8 @@ BOOTSTRAP_METADATA_VERSION_LEVEL = 29
 """4.2-IV1, the level of a new cluster. It covers everything Odradek needs, and Kafka 4.2 can read it."""
 MAX_METADATA_VERSION_LEVEL = 30
 """4.3-IV0, the bootstrap level of Apache Kafka 4.3. Logs formatted by that version stay at this level."""
+METADATA_TRANSACTIONS_LEVEL = 13
+"""3.6-IV1, which introduced metadata transactions (KIP-868)."""
 KRAFT_VERSION_LEVEL = 1
 """At level 1, the voter set is stored in the log, as with `kafka-storage format --standalone`."""
 GROUP_VERSION_LEVEL = 1
@@ -83,15 +85,15 @@ def transaction_version(image: MetadataImage) -> int:
     return min(image.features.get(TRANSACTION_VERSION, 0), TRANSACTION_VERSION_LEVEL)
 
 
-def check_metadata_version(levels: Mapping[str, int]) -> None:
-    """Raise UnsupportedMetadataVersion unless this broker can read and write at the log's `metadata.version`."""
-    level = levels.get(METADATA_VERSION)
-    supported = _SUPPORTED_BY_NAME[METADATA_VERSION]
-    if level is not None and not supported.min_level <= level <= supported.max_level:
-        raise UnsupportedMetadataVersion(
-            f"the metadata log is at {METADATA_VERSION} {level}; this broker supports levels "
-            f"{supported.min_level} to {supported.max_level} (up to Apache Kafka 4.3)"
-        )
+def check_feature_levels(levels: Mapping[str, int]) -> None:
+    """Raise UnsupportedMetadataVersion if a feature that this broker implements is at an unsupported level."""
+    for supported in SUPPORTED_FEATURES:
+        level = levels.get(supported.name)
+        if level is not None and not supported.min_level <= level <= supported.max_level:
+            raise UnsupportedMetadataVersion(
+                f"the metadata log is at {supported.name} {level}; this broker supports levels "
+                f"{supported.min_level} to {supported.max_level} (up to Apache Kafka 4.3)"
+            )
 
 
 def record_version(record: object, level: int) -> int | None:
@@ -109,6 +111,11 @@ def supports_cordoned_dirs(image: MetadataImage) -> bool:
         image: Supplies the finalized `metadata.version`.
     """
     return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS_LEVEL
+
+
+def feature_levels(records: Iterable[object]) -> dict[str, int]:
+    """Return the feature levels that metadata records set."""
+    return {record.name: record.feature_level for record in records if isinstance(record, FeatureLevelRecord)}
 
 
 _CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _ELR_LEVEL, _CORDONED_DIRS_LEVEL = 7, 8, 17, 23, 30

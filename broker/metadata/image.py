@@ -122,12 +122,12 @@ class MetadataImage:
     next_producer_id: int = -1
     access: AccessImage = field(default_factory=AccessImage)
     uninterpreted_records: Mapping[UninterpretedRecordKey, object] = field(default_factory=dict)
-    """Delegation token and controller registration records. This broker only copies them into its snapshots."""
+    """Delegation token, controller registration and ZooKeeper migration records, which are copied into snapshots."""
     end_offset: int = 0
     epoch: int = 0
     last_timestamp_ms: int = -1
     features_epoch: int = 0
-    """Offset of the last change of a feature level."""
+    """Offset of the last change of a feature level, or the last offset of the snapshot that contains that change."""
 
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.

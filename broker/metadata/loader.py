@@ -13,21 +13,33 @@ from collections.abc import Callable
 
 from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
 from odradek.broker.metadata.controller.topics import TopicControlContext
-from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.errors import CorruptMetadata, UnsupportedCluster
+from odradek.broker.metadata.features import check_feature_levels, feature_levels
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.metadata.log import MetadataLog, QuorumState, Voter, format_metadata_dir, read_quorum_state
-from odradek.broker.metadata.snapshot import MetadataRetention, list_snapshots
+from odradek.broker.metadata.log import (
+    MetadataLog,
+    QuorumState,
+    Voter,
+    format_metadata_dir,
+    read_quorum_state,
+    replay_as_sole_voter,
+)
+from odradek.broker.metadata.replay import iter_valid_batches, list_segments
+from odradek.broker.metadata.snapshot import MetadataRetention, list_snapshots, read_bootstrap_records
+from odradek.broker.metadata.takeover import check_can_serve
 from odradek.config.builders import build_group_coordinator_config, build_transaction_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, MAGIC_V2, has_valid_crc, parse_header
 from odradek.protocol.records.errors import RecordsError
+from odradek.storage.checkpoints.metadata_files import has_zookeeper_format
+from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
+from odradek.storage.dirs.reconciliation import resolve_meta_properties
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.segment.names import LOG_SUFFIX, parse_segment_file
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
@@ -54,13 +66,13 @@ def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
     Raises:
         CorruptMetadata: Committed records are corrupt or missing.
     """
-    segments = _list_segments(fs, directory)
+    segments = list_segments(fs, directory)
     has_batches = False
     for name in segments:
         path = os.path.join(directory, name)
         file = fs.open(path, writable=False)
         try:
-            valid_bytes, size = _count_valid_bytes(file), file.size()
+            valid_bytes, size = sum(map(len, iter_valid_batches(file))), file.size()
             has_batches = has_batches or valid_bytes > 0
             if valid_bytes < size and (name != segments[-1] or _has_valid_batch(file, valid_bytes + 1)):
                 raise CorruptMetadata(
@@ -98,25 +110,6 @@ def _lost_log_error(directory: str, state: QuorumState) -> CorruptMetadata:
     return CorruptMetadata(
         f"{directory} holds no records, but its quorum-state is at epoch {state.leader_epoch}; restore the metadata log"
     )
-
-
-def _list_segments(fs: FileSystem, directory: str) -> list[str]:
-    names = []
-    for entry in fs.list_dir(directory):
-        parsed = parse_segment_file(entry.name)
-        if parsed is not None and parsed.extension == LOG_SUFFIX and not parsed.suffix:
-            names.append(entry.name)
-    return sorted(names)
-
-
-def _count_valid_bytes(file: File) -> int:
-    position, size = 0, file.size()
-    while position < size:
-        batch_size = _parse_batch_size(file.read_at(HEADER_SIZE, position))
-        if not batch_size or not _is_valid_batch(file.read_at(batch_size, position), batch_size):
-            break
-        position += batch_size
-    return position
 
 
 def _has_valid_batch(file: File, start: int) -> bool:
@@ -158,6 +151,7 @@ def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: Broker
         One of `log.dirs`, or a newly locked dedicated directory that the caller must release.
 
     Raises:
+        InconsistentDirs: The directory belongs to another cluster or node.
         DirLocked: Another process holds the lock.
         StorageFailure: An I/O error occurred.
         CorruptCheckpoint: A metadata file in the directory cannot be parsed.
@@ -168,7 +162,15 @@ def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: Broker
     else:
         directory = LogDir(fs, config.metadata_log_dir, METADATA_LOG_KIND)
         directory.open()
-        directory.init_meta_properties(cluster_id, config.node_id, rng)
+        try:
+            stored_id = resolve_meta_properties(fs, rng, [directory], node_id=config.node_id, new_cluster_id=cluster_id)
+            if stored_id != cluster_id:
+                raise InconsistentDirs(
+                    f"metadata log directory {directory.path} belongs to cluster {stored_id}, expected {cluster_id}"
+                )
+        except InconsistentDirs:
+            directory.release()
+            raise
     return directory
 
 
@@ -204,19 +206,31 @@ def open_metadata_log(
         has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
 
     Returns:
-        The open log, not yet replayed.
+        The open log, ready for `load`.
 
     Raises:
-        CorruptMetadata: Committed metadata is corrupt or missing.
+        MetadataError: Committed metadata is corrupt, missing or unsupported. No file was modified.
         StorageError: The log cannot be opened.
     """
     voter = Voter(config.node_id, directory.directory_id)
     path = metadata_log_path(directory)
     is_new = not fs.exists(path)
-    if is_new or not verify_and_check_has_records(fs, path):
+    is_empty = is_new or not verify_and_check_has_records(fs, path)
+    if is_empty:
+        if has_zookeeper_format(fs, directory.path):
+            raise UnsupportedCluster(
+                f"{directory.path} belongs to a ZooKeeper-based broker and has no topic metadata; "
+                "migrate it to KRaft with Apache Kafka 3.9 first"
+            )
         check_log_not_lost(fs, path, has_partition_logs=has_partition_logs())
+        check_feature_levels(feature_levels(read_bootstrap_records(fs, directory.path)))
+    replayed = None if is_new else replay_as_sole_voter(fs, path, cluster_id, config.node_id)
+    if replayed is not None:
+        check_can_serve(replayed.image, config.node_id, config.allow_unsupported)
+    # Nothing has been written up to here.
     directory.begin_loading(METADATA_LOG_KIND)
-    if is_new:
+    if is_empty:  # also completes an interrupted formatting
+        replayed = None
         directory.persist_meta_properties()
         format_metadata_dir(fs, clock, directory.path, path, voter)
     log = PartitionLog.open(
@@ -238,7 +252,7 @@ def open_metadata_log(
         clean=directory.had_clean_shutdown,
         stats=stats,
     )
-    return MetadataLog(fs, clock, log, voter, cluster_id)
+    return MetadataLog(fs, clock, log, voter, cluster_id, replayed)
 
 
 def build_snapshot_policy(config: BrokerConfig) -> SnapshotPolicy:

@@ -15,21 +15,26 @@ from __future__ import annotations
 
 import json
 import logging
+import os.path
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
 from odradek.broker.metadata.features import (
     BOOTSTRAP_METADATA_VERSION_LEVEL,
+    KRAFT_VERSION,
     KRAFT_VERSION_LEVEL,
+    METADATA_TRANSACTIONS_LEVEL,
     METADATA_VERSION,
     bootstrap_records,
+    check_feature_levels,
+    feature_levels,
 )
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
+from odradek.broker.metadata.replay import ReplayedMetadata, replay_metadata
+from odradek.broker.metadata.serde import build_control_batch, build_data_batch
 from odradek.broker.metadata.snapshot import (
     BOOTSTRAP_FILE,
     PART_SUFFIX,
@@ -37,16 +42,15 @@ from odradek.broker.metadata.snapshot import (
     QuorumRecords,
     SnapshotFile,
     SnapshotId,
-    decode_snapshot,
     encode_snapshot,
     image_records,
     last_contained_timestamp,
     list_snapshots,
+    read_bootstrap_records,
     write_snapshot,
 )
-from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.stored.cluster import FeatureLevelRecord
+from odradek.protocol.stored.cluster import BeginTransactionRecord, EndTransactionRecord, FeatureLevelRecord
 from odradek.protocol.stored.raft import (
     Endpoint,
     KRaftVersionFeature,
@@ -67,11 +71,10 @@ from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.segment.names import QUORUM_STATE
 from odradek.storage.types import AppendOrigin
 
-QUORUM_STATE_VERSION = 1
+BOOTSTRAP_TRANSACTION_NAME = "Bootstrap records"
 
 logger = logging.getLogger(__name__)
 
-REPLAY_READ_BYTES = 1024 * 1024
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """Kafka's maximum KRaft batch size. The records of one controller operation must fit in one batch."""
 SNAPSHOT_HEADER_READ_BYTES = 64 * 1024
@@ -87,6 +90,8 @@ class QuorumState(NamedTuple):
 
     leader_id: int
     leader_epoch: int
+    static_voter_ids: tuple[int, ...] = ()
+    """The voters at `kraft.version` 0. At later levels, they are stored in the log instead."""
 
 
 MAX_EPOCH = 2**31 - 1
@@ -101,7 +106,11 @@ def read_quorum_state(fs: FileSystem, directory: str) -> QuorumState | None:
         return None
     try:
         fields = json.loads(content)
-        state = QuorumState(int(fields["leaderId"]), int(fields["leaderEpoch"]))
+        state = QuorumState(
+            int(fields["leaderId"]),
+            int(fields["leaderEpoch"]),
+            tuple(int(voter["voterId"]) for voter in fields.get("currentVoters") or ()),
+        )
         if not 0 <= state.leader_epoch < MAX_EPOCH:
             raise ValueError(f"leaderEpoch {state.leader_epoch} is not between 0 and {MAX_EPOCH - 1}")
         return state
@@ -111,17 +120,41 @@ def read_quorum_state(fs: FileSystem, directory: str) -> QuorumState | None:
 
 def write_quorum_state(fs: FileSystem, directory: str, state: QuorumState) -> None:
     """Replace the stored state atomically. Blocks on disk I/O."""
-    fields = {
-        "leaderId": state.leader_id,
-        "leaderEpoch": state.leader_epoch,
-        "votedId": -1,
-        "votedDirectoryId": format_uuid(ZERO_UUID),
-        "data_version": QUORUM_STATE_VERSION,
-    }
+    fields: dict[str, object] = {"leaderId": state.leader_id, "leaderEpoch": state.leader_epoch, "votedId": -1}
+    if state.static_voter_ids:
+        voters = [{"voterId": voter_id} for voter_id in state.static_voter_ids]
+        fields = {"clusterId": "", **fields, "appliedOffset": 0, "currentVoters": voters, "data_version": 0}
+    else:
+        fields |= {"votedDirectoryId": format_uuid(ZERO_UUID), "data_version": 1}
     path = f"{directory}/{QUORUM_STATE}"
     fs.write_file(path + ".tmp", json.dumps(fields, separators=(",", ":")).encode())
     fs.rename(path + ".tmp", path)
     fs.sync_dir(directory)
+
+
+def replay_as_sole_voter(fs: FileSystem, directory: str, cluster_id: str, node_id: int) -> ReplayedMetadata:
+    """Replay the log without modifying it, and check that this node may append to it. Blocks on disk I/O.
+
+    Raises:
+        CorruptMetadata: Records are missing or cannot be replayed.
+        UnsupportedMetadataVersion: A feature level is not supported.
+        UnsupportedVoterSet: The quorum has another voter. If this node elected itself and later rejoined, its higher
+            epoch would make the other voters truncate committed records.
+    """
+    replayed = replay_metadata(fs, directory, cluster_id)
+    voter_ids = set(replayed.voter_ids)
+    state = read_quorum_state(fs, directory)
+    # Kafka rewrites the file only at an election, so it can still list voters that a VotersRecord has removed.
+    if state is not None:
+        voter_ids |= {state.leader_id} - {-1}
+        if replayed.quorum_records.voters is None:
+            voter_ids.update(state.static_voter_ids)
+    if voter_ids - {node_id}:
+        raise UnsupportedVoterSet(
+            f"{directory} belongs to the quorum of nodes {sorted(voter_ids)}, not to node {node_id} alone"
+        )
+    check_feature_levels({**replayed.image.features, KRAFT_VERSION: replayed.quorum_records.kraft_version})
+    return replayed
 
 
 class Voter(NamedTuple):
@@ -146,9 +179,19 @@ class MetadataLog:
         log: The open log of `__cluster_metadata-0`, which `close` closes.
         voter: This node.
         cluster_id: Cluster id for the image that `load` returns.
+        replayed: The result of `replay_as_sole_voter` before the log was opened, which spares `load` a second replay.
     """
 
-    def __init__(self, fs: FileSystem, clock: Clock, log: PartitionLog, voter: Voter, cluster_id: str) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        clock: Clock,
+        log: PartitionLog,
+        voter: Voter,
+        cluster_id: str,
+        replayed: ReplayedMetadata | None = None,
+    ) -> None:
+        self._replayed = replayed
         self._fs = fs
         self._clock = clock
         self._log = log
@@ -181,34 +224,37 @@ class MetadataLog:
 
         Raises:
             CorruptMetadata: Records are missing or cannot be replayed.
+            UnsupportedMetadataVersion: A feature level is not supported.
             UnsupportedVoterSet: This node is not the only voter.
         """
-        base, self._quorum_records = self._load_latest_snapshot()
-        if base.end_offset > self._log.log_end_offset:
+        replayed, self._replayed = self._replayed, None
+        if replayed is None or replayed.image.end_offset != self.end_offset:
+            replayed = replay_as_sole_voter(self._fs, self._directory, self._cluster_id, self._voter.node_id)
+        image = replayed.image
+        if replayed.snapshot_end_offset > self.end_offset:
             # The log was lost or truncated below the snapshot, which contains everything that was committed.
-            self._log.truncate_fully_and_start_at(base.end_offset)
-        if base.end_offset < self._log.log_start_offset:
+            self._log.truncate_fully_and_start_at(replayed.snapshot_end_offset)
+        if image.end_offset != self.end_offset:
             raise CorruptMetadata(
-                f"{self._directory} starts at offset {self._log.log_start_offset}, but its snapshot ends at offset "
-                f"{base.end_offset}"
+                f"{self._directory} has no batch at offset {image.end_offset}, although the log end offset is "
+                f"{self.end_offset}"
             )
-        builder = MetadataImageBuilder(base)
-        epoch, timestamp_ms = base.epoch, base.last_timestamp_ms
-        for header, messages in self._read_batches(base.end_offset):
-            epoch, timestamp_ms = header.partition_leader_epoch, header.max_timestamp
-            self.bytes_since_snapshot += header.size_bytes
-            self.records_since_snapshot += header.record_count
-            for offset, message in messages:
-                if header.is_control:
-                    self._replay_control(message)
-                elif offset >= base.end_offset:
-                    builder.replay(message, offset)
-        has_open_transaction = builder.transaction_start_offset >= 0
-        image, _ = builder.build(end_offset=self._log.log_end_offset, epoch=epoch, timestamp_ms=timestamp_ms)
-        self._check_sole_voter()
+        for entry in self._fs.list_dir(self._directory):
+            if entry.name.endswith(SNAPSHOT_SUFFIX + PART_SUFFIX):
+                self._fs.unlink(f"{self._directory}/{entry.name}")
+        self._quorum_records = replayed.quorum_records
+        self.records_since_snapshot = image.end_offset - replayed.snapshot_end_offset
+        self.bytes_since_snapshot = replayed.bytes_since_snapshot
         self._metadata_version = image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL)
-        self.epoch = epoch
-        return image, has_open_transaction
+        self.epoch = image.epoch
+        return image, replayed.has_open_transaction
+
+    def bootstrap_batch(self) -> Sequence[object]:
+        """Return the first metadata records of a new cluster. Blocks on disk I/O."""
+        records = read_bootstrap_records(self._fs, os.path.dirname(self._directory)) or bootstrap_records()
+        if feature_levels(records).get(METADATA_VERSION, 0) < METADATA_TRANSACTIONS_LEVEL:
+            return records
+        return [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION_NAME), *records, EndTransactionRecord()]
 
     def begin_epoch(self) -> int:
         """Become the leader in the next quorum epoch. Blocks on disk I/O.
@@ -223,7 +269,8 @@ class MetadataLog:
         """
         stored = read_quorum_state(self._fs, self._directory)
         epoch = max(self.epoch, -1 if stored is None else stored.leader_epoch) + 1
-        write_quorum_state(self._fs, self._directory, QuorumState(self._voter.node_id, epoch))
+        static_voter_ids = () if self.kraft_version else (self._voter.node_id,)
+        write_quorum_state(self._fs, self._directory, QuorumState(self._voter.node_id, epoch, static_voter_ids))
         self.epoch = epoch
         # Like Kafka, write version 0 of the record, which has no directory ids.
         voter = LeaderChangeVoter(voter_id=self._voter.node_id)
@@ -404,61 +451,14 @@ class MetadataLog:
     def _snapshot_path(self, snapshot_id: SnapshotId) -> str:
         return f"{self._directory}/{snapshot_id.file_name}"
 
-    def _load_latest_snapshot(self) -> tuple[MetadataImage, QuorumRecords]:
-        for entry in self._fs.list_dir(self._directory):
-            if entry.name.endswith(SNAPSHOT_SUFFIX + PART_SUFFIX):
-                self._fs.unlink(f"{self._directory}/{entry.name}")
-        for snapshot_id in list_snapshots(self._fs, self._directory):
-            content = self._fs.read_file(self._snapshot_path(snapshot_id))
-            try:
-                return decode_snapshot(content, snapshot_id, self._cluster_id)
-            except CorruptMetadata as error:
-                logger.warning("skipping corrupt snapshot dir=%s reason=%s", self._directory, error)
-        if self._log.log_start_offset > 0:
-            raise CorruptMetadata(
-                f"{self._directory} starts at offset {self._log.log_start_offset} and no snapshot covers the earlier "
-                f"records"
-            )
-        return MetadataImage(self._cluster_id), QuorumRecords(0, None)
-
-    def _read_batches(self, offset: int) -> Iterator[tuple[BatchHeader, list[tuple[int, object]]]]:
-        end = self._log.log_end_offset
-        while offset < end:
-            region = self._log.read(offset, max_bytes=REPLAY_READ_BYTES, max_offset=end, min_one_batch=True).region
-            if region is None:
-                raise CorruptMetadata(
-                    f"{self._directory} has no batch at offset {offset}, although the log end offset is {end}"
-                )
-            try:
-                data = region.read()
-            finally:
-                region.release()
-            for header, messages in iter_metadata_batches(data):
-                yield header, messages
-                offset = header.next_offset
-
-    def _replay_control(self, message: object) -> None:
-        if isinstance(message, KRaftVersionRecord):
-            self._quorum_records = self._quorum_records._replace(kraft_version=message.k_raft_version)
-        elif isinstance(message, VotersRecord):
-            self._quorum_records = self._quorum_records._replace(voters=message)
-
-    def _check_sole_voter(self) -> None:
-        voters = self._quorum_records.voters
-        if voters is not None and {voter.voter_id for voter in voters.voters} != {self._voter.node_id}:
-            ids = sorted(voter.voter_id for voter in voters.voters)
-            raise UnsupportedVoterSet(
-                f"{self._directory} belongs to the quorum of nodes {ids}, not to node {self._voter.node_id} alone"
-            )
-
     def _update_quorum_records(self) -> Iterator[KRaftVersionRecord | VotersRecord]:
         """Yield the control records that follow a LeaderChangeMessage, and store them for later snapshots.
 
         An empty log gets a KRaftVersionRecord and a VotersRecord. Any other log gets only a VotersRecord, and only if
-        the voter set has changed. A log that Kafka wrote with static voters (`kraft.version` 0) gets neither.
+        the voter set has changed. A log that Kafka formatted with static voters (`kraft.version` 0) gets neither.
         """
         local_voters = voters_record(self._voter)
-        if self._log.log_end_offset == 0:
+        if self._log.log_end_offset == 0 and self.kraft_version:
             yield KRaftVersionRecord(k_raft_version=KRAFT_VERSION_LEVEL)
             yield local_voters
             self._quorum_records = QuorumRecords(KRAFT_VERSION_LEVEL, local_voters)
@@ -487,8 +487,13 @@ def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_di
     """Format a new metadata directory like `kafka-storage format --standalone`. Blocks on disk I/O.
 
     The bootstrap file holds the initial feature levels, and the snapshot at offset 0 holds the voters. Apache Kafka
-    needs both to start without a log.
+    needs both to start without a log. If Kafka has formatted the directory for a static quorum, only the bootstrap file
+    exists, and it is kept.
     """
+    fs.make_dirs(partition_dir)
+    if fs.exists(f"{log_dir}/{BOOTSTRAP_FILE}"):
+        fs.sync_dir(log_dir)
+        return
     now_ms = clock.now_ms()
     bootstrap = encode_snapshot(
         iter(bootstrap_records()),
@@ -497,8 +502,6 @@ def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_di
         last_timestamp_ms=0,
         now_ms=now_ms,
     )
-    fs.make_dirs(partition_dir)
-    write_snapshot(fs, log_dir, BOOTSTRAP_FILE, bootstrap)
     quorum = QuorumRecords(KRAFT_VERSION_LEVEL, voters_record(voter))
     empty_snapshot = encode_snapshot(
         iter(()),
@@ -508,4 +511,6 @@ def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_di
         now_ms=now_ms,
         quorum=quorum,
     )
-    write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty_snapshot)
+    if not list_snapshots(fs, partition_dir):
+        write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty_snapshot)
+    write_snapshot(fs, log_dir, BOOTSTRAP_FILE, bootstrap)

@@ -19,7 +19,7 @@ from odradek.protocol.records.batch import BatchHeader, has_valid_crc, iter_batc
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
 from odradek.protocol.records.record import iter_records
-from odradek.protocol.stored.framing import decode_metadata_record, encode_metadata_record
+from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record, encode_metadata_record
 from odradek.protocol.stored.raft import (
     KRaftVersionRecord,
     LeaderChangeMessage,
@@ -93,5 +93,9 @@ def _decode_messages(data: bytes | memoryview, position: int, header: BatchHeade
                     yield record.offset, decode(message_type, _CONTROL_VERSION, record.value or b"")
             else:
                 yield record.offset, decode_metadata_record(record.value or b"")[0]
+        except UnknownRecord as error:
+            raise CorruptMetadata(
+                f"the record at offset {record.offset} cannot be read, as it needs a release after Kafka 4.3: {error}"
+            ) from error
         except (ProtocolError, KeyError, ValueError, struct.error) as error:
             raise CorruptMetadata(f"the record at offset {record.offset} cannot be read: {error}") from error

@@ -127,7 +127,7 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
     quorum = QuorumRecords(0, None)
     has_footer = False
     for _, messages in iter_metadata_batches(data):
-        for offset, message in messages:
+        for _, message in messages:
             match message:
                 case SnapshotHeaderRecord():
                     timestamp_ms = message.last_contained_log_timestamp
@@ -138,11 +138,21 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
                 case SnapshotFooterRecord():
                     has_footer = True
                 case _:
-                    builder.replay(message, offset)
+                    # Offsets within the file start at 0, and would make the features epoch decrease.
+                    builder.replay(message, snapshot_id.end_offset - 1)
     if not has_footer:
         raise CorruptMetadata(f"snapshot {snapshot_id.file_name} has no footer")
     image, _ = builder.build(end_offset=snapshot_id.end_offset, epoch=snapshot_id.epoch, timestamp_ms=timestamp_ms)
     return image, quorum
+
+
+def read_bootstrap_records(fs: FileSystem, log_dir: str) -> list[object]:
+    """Return the initial feature levels and SCRAM credentials that formatting stored, or none without the file."""
+    try:
+        data = fs.read_file(f"{log_dir}/{BOOTSTRAP_FILE}")
+    except FileNotFoundError:
+        return []
+    return [record for header, records in iter_metadata_batches(data) if not header.is_control for _, record in records]
 
 
 def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: bytes) -> None:

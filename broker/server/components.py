@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache, random_session_id
@@ -48,11 +49,13 @@ from odradek.config.builders import (
 )
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import build_log_config
+from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import StorageStats
@@ -150,16 +153,25 @@ class StorageComponents:
     async def lock_dirs(self) -> None:
         """Lock the log and metadata directories and read the cluster id."""
         configured_id = self._runtime.config.cluster_id
-        self.cluster_id = self.logs.open_dirs(self._runtime.config.node_id, configured_id)
+        stored = None
+        with suppress(OSError, CorruptCheckpoint):  # reported when the directory is opened
+            stored = read_meta_properties(self.fs, self._runtime.config.metadata_log_dir)
+        self.cluster_id = self.logs.open_dirs(
+            self._runtime.config.node_id, stored.cluster_id if stored else configured_id
+        )
         if configured_id not in (None, self.cluster_id):
             logger.info(
                 "using stored cluster id instead of configured one cluster.id=%s odradek.cluster.id=%s",
                 self.cluster_id,
                 configured_id,
             )
-        self.metadata_dir = open_metadata_dir(
-            self.fs, self._runtime.rng, self.logs, self._runtime.config, self.cluster_id
-        )
+        try:
+            self.metadata_dir = open_metadata_dir(
+                self.fs, self._runtime.rng, self.logs, self._runtime.config, self.cluster_id
+            )
+        except BaseException:
+            self.logs.release_locks()  # the lifecycle does not stop a step that failed to start
+            raise
 
     async def load_logs(self) -> None:
         """Open and recover all logs with their topic configs."""

@@ -39,7 +39,7 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         ListOf(("broker", "controller"), allow_empty=False),
         HIGH,
-        "Roles of this process. Must include broker; Odradek always runs as a combined broker and controller.",
+        "Roles of this process. If set, it must be broker,controller.",
     ),
     broker_key(
         "controller.listener.names",
@@ -49,7 +49,14 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Names of the listeners used by the controller. They are not advertised to clients.",
     ),
-    broker_key("controller.quorum.voters", LIST, (), ListOf(), HIGH, "Voters of the metadata quorum, as id@host:port."),
+    broker_key(
+        "controller.quorum.voters",
+        LIST,
+        (),
+        ListOf(),
+        HIGH,
+        "Voters of the metadata quorum, as id@host:port. May only list this node.",
+    ),
     broker_key(
         "controller.quorum.bootstrap.servers",
         LIST,

@@ -20,6 +20,13 @@ from odradek.config.keys.helpers import (
 
 METRIC_FAMILIES = ("odradek", "jmx", "kafka_exporter")
 
+UNSUPPORTED_FEATURES = {
+    "acls": "ACLs are not enforced, so every client has full access",
+    "other-brokers": "there is no replication, so records that only other brokers hold are unavailable",
+    "tiered-storage": "tiered storage is not supported, so remote records are unavailable",
+}
+"""The values of `odradek.allow.unsupported`, and the consequence that each one accepts."""
+
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "odradek.http.listener",
@@ -51,9 +58,18 @@ KEYS: tuple[ConfigKey, ...] = (
         "odradek.cluster.id",
         STRING,
         None,
-        PatternValidator(r"[A-Za-z0-9_.\-]{1,64}", "up to 64 letters, digits and -_."),
+        PatternValidator(r"[ -\ud7ff]{1,1024}", "1 to 1024 printable characters"),
         LOW,
         "Cluster ID to use when no log directory is formatted yet. Random if not set. An existing ID is never changed.",
+    ),
+    broker_key(
+        "odradek.allow.unsupported",
+        LIST,
+        (),
+        ListOf(tuple(UNSUPPORTED_FEATURES)),
+        HIGH,
+        "Unsupported Kafka features that only cause a warning. By default, the broker does not start if its config or "
+        "cluster metadata uses one of them.",
     ),
     broker_key(
         "odradek.logger.levels",

@@ -17,7 +17,8 @@ KEYS: tuple[ConfigKey, ...] = (
         False,
         None,
         MEDIUM,
-        "Whether tiered storage is available on this broker.",
+        "Whether topics may set remote.storage.enable. All data stays on local disks, so odradek.allow.unsupported "
+        "must include tiered-storage.",
     ),
     broker_key(
         "remote.log.storage.manager.class.name",

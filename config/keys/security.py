@@ -31,7 +31,8 @@ KEYS: tuple[ConfigKey, ...] = (
         "",
         None,
         LOW,
-        "Authorizer class. In this version, setting it enables storing and listing ACLs, but they are not enforced.",
+        "Authorizer class. Setting it enables storing and listing ACLs. They are not enforced, so "
+        "odradek.allow.unsupported must include acls.",
     ),
     broker_key(
         "principal.builder.class",

@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import json
 import os.path
+import re
 from typing import NamedTuple
 
+from odradek.config.errors import InvalidConfig
+from odradek.config.sources import parse_properties
 from odradek.protocol.uuids import format_uuid, parse_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, replace_file
 from odradek.storage.env.fs import FileSystem
@@ -142,14 +145,24 @@ def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | Non
     if not content.strip():
         return None
     try:
-        fields = _parse_properties(content.decode("latin-1"))
+        fields = _parse_properties(content)
         node_id = fields.get("node.id", fields.get("broker.id"))
         if node_id is None:
             raise CorruptCheckpoint(path, "has no node.id")
         directory_id = fields.get("directory.id")
         return MetaProperties(fields["cluster.id"], int(node_id), parse_uuid(directory_id) if directory_id else None)
-    except (ValueError, KeyError) as error:
+    except (ValueError, KeyError, InvalidConfig) as error:
         raise CorruptCheckpoint(path, "is malformed") from error
+
+
+def has_zookeeper_format(fs: FileSystem, directory: str) -> bool:
+    """Return whether `meta.properties` has version 0, which only ZooKeeper-based brokers create.
+
+    Args:
+        fs: File system to read from.
+        directory: A log directory that `read_meta_properties` has accepted.
+    """
+    return _parse_properties(_read_if_exists(fs, os.path.join(directory, META_PROPERTIES))).get("version") == "0"
 
 
 def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProperties) -> None:
@@ -163,7 +176,8 @@ def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProper
     Raises:
         OSError: The file could not be replaced.
     """
-    lines = [f"cluster.id={properties.cluster_id}"]
+    escaped_id = re.sub(r"[^!-~]|\\", lambda match: f"\\u{ord(match[0]):04x}", properties.cluster_id)
+    lines = [f"cluster.id={escaped_id}"]
     if properties.directory_id is not None:
         lines.append(f"directory.id={format_uuid(properties.directory_id)}")
     lines += [f"node.id={properties.node_id}", "version=1", ""]
@@ -177,13 +191,5 @@ def _read_if_exists(fs: FileSystem, path: str) -> bytes:
         return b""
 
 
-def _parse_properties(content: str) -> dict[str, str]:
-    fields = {}
-    for line in content.splitlines():
-        text = line.strip()
-        if text and text[0] not in "#!":
-            name, separator, value = text.partition("=")
-            if not separator:
-                name, _, value = text.partition(":")
-            fields[name.strip()] = value.strip()
-    return fields
+def _parse_properties(content: bytes) -> dict[str, str]:
+    return {name: value.text for name, value in parse_properties(content.decode("latin-1"), META_PROPERTIES).items()}

@@ -170,7 +170,7 @@ class LogManager:
                 self._fs, self._rng, list(self.online_dirs()), node_id=node_id, new_cluster_id=new_cluster_id
             )
         except StorageError:
-            self._release_locks()
+            self.release_locks()
             raise
 
     def _open_each(self) -> list[tuple[LogDir, StorageFailure]]:
@@ -651,7 +651,7 @@ class LogManager:
         if not clean:
             for log in [*self.logs.values(), *(future_log.log for future_log in self.future_logs.values())]:
                 log.close_without_flush()
-            self._release_locks()
+            self.release_locks()
             return
         closers = self.begin_closing()
         for closer in closers:
@@ -685,9 +685,10 @@ class LogManager:
                 log_dir.mark_clean_shutdown(broker_epoch)
             except StorageFailure as failure:
                 self.handle_log_dir_failure(log_dir, failure)
-        self._release_locks()
+        self.release_locks()
 
-    def _release_locks(self) -> None:
+    def release_locks(self) -> None:
+        """Unlock all log directories. No log may be open."""
         for log_dir in self.dirs:
             log_dir.release()
 

@@ -4,7 +4,7 @@ DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
 
 - v1 adds pattern types, v2 is flexible, and v3 adds the user resource type.
 - Without `authorizer.class.name`, every request fails with SECURITY_DISABLED. With it, ACLs are stored and listed but
-  not yet enforced, and the broker logs a warning at startup.
+  not enforced, which the operator must accept in `odradek.allow.unsupported`.
 - An unknown enum value (such as resource type 0) gets INVALID_REQUEST in CreateAcls and DeleteAcls, and matches nothing
   in DescribeAcls. Kafka closes the connection or fails the request instead.
 

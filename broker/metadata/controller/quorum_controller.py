@@ -53,7 +53,7 @@ from odradek.broker.metadata.controller.topics import (
     plan_delete_topics,
 )
 from odradek.broker.metadata.errors import ControllerClosed, MetadataError, TopicDeletionDisabled
-from odradek.broker.metadata.features import METADATA_VERSION, bootstrap_records, check_metadata_version
+from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.log import MetadataLog, Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
@@ -65,7 +65,7 @@ from odradek.broker.metadata.snapshot import (
 )
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.protocol.stored.cluster import AbortTransactionRecord, BeginTransactionRecord, EndTransactionRecord
+from odradek.protocol.stored.cluster import AbortTransactionRecord
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import StorageError, StorageFailure
@@ -77,8 +77,6 @@ R = TypeVar("R")
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
-
-BOOTSTRAP_TRANSACTION_NAME = "Bootstrap records"
 
 
 class _PendingOperation(NamedTuple):
@@ -186,7 +184,6 @@ class Controller:
             StorageError: The log cannot be read.
         """
         self._pending_image, self._has_open_transaction = self._log.load()
-        check_metadata_version(self._pending_image.features)
         self.image = self._pending_image
         return self.image
 
@@ -210,9 +207,7 @@ class Controller:
         if self._has_open_transaction:
             self._append_and_replay([AbortTransactionRecord(reason="Controller failover")])
         if METADATA_VERSION not in self._pending_image.features:
-            self._append_and_replay(
-                [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION_NAME), *bootstrap_records(), EndTransactionRecord()]
-            )
+            self._append_and_replay(self._log.bootstrap_batch())
         self._append_and_replay([broker_record(new_broker_image(registration, self._log.end_offset))])
         changes = [
             *plan_fencing(self._pending_image, self._node_id),

@@ -101,11 +101,14 @@ def test_unknown_key_warning_suggests_intended_key():
     )
 
 
-def test_authorizer_config_produces_warning():
-    warnings = load_config(
-        None, {}, ["authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"]
-    ).warnings
-    assert len(warnings) == 1 and "authorizer.class.name" in warnings[0]
+@pytest.mark.parametrize(
+    ("key", "feature"), [("authorizer.class.name", "acls"), ("remote.log.storage.system.enable", "tiered-storage")]
+)
+def test_unsupported_feature_must_be_allowed_explicitly(key, feature):
+    with pytest.raises(InvalidConfig, match=f"{key}.*add {feature} to odradek.allow.unsupported"):
+        load_config(None, {}, [f"{key}=true", "odradek.allow.unsupported=other-brokers"])
+    [warning] = load_config(None, {}, [f"{key}=true", f"odradek.allow.unsupported={feature}"]).warnings
+    assert key in warning
 
 
 @pytest.mark.parametrize(
@@ -121,6 +124,7 @@ def test_authorizer_config_produces_warning():
         ("log.roll.jitter.ms=-1", ["-1", "log.roll.jitter.ms", "at least 0"]),
         ("odradek.http.listener=nowhere", ["nowhere", "odradek.http.listener", "host:port"]),
         ("process.roles=controller", ["controller", "process.roles", "broker"]),
+        ("process.roles=broker", ["process.roles", "broker,controller"]),
         ("log.retention.hours=0", ["log.retention.ms", "at least 1"]),
         ("log.cleaner.dedupe.buffer.size=1048576", ["1048576", "log.cleaner.dedupe.buffer.size"]),
         ("group.min.session.timeout.ms=1800001", ["1800001", "group.max.session.timeout.ms"]),
@@ -176,9 +180,10 @@ def test_advertised_listeners_alone_binds_all_interfaces():
     assert (listener.host, listener.port, listener.advertised_host) == ("0.0.0.0", 9092, "broker.example")
 
 
-def test_multiple_quorum_voters_produce_warning():
-    voters = "1@kafka-1:9093,2@kafka-2:9093"
-    assert "single-node" in load_config(None, {"KAFKA_CONTROLLER_QUORUM_VOTERS": voters}, []).warnings[0]
+@pytest.mark.parametrize("voters", ["1@kafka-1:9093,2@kafka-2:9093", "11@controller:9093"])
+def test_other_quorum_voters_are_rejected(voters):
+    with pytest.raises(InvalidConfig, match="single-node"):
+        load_config(None, {"KAFKA_CONTROLLER_QUORUM_VOTERS": voters}, [])
     assert load_config(None, {"KAFKA_CONTROLLER_QUORUM_VOTERS": "1@kafka-1:9093"}, []).warnings == ()
 
 

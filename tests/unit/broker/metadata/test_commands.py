@@ -35,7 +35,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.features import (
     bootstrap_records,
-    check_metadata_version,
+    check_feature_levels,
     finalized_features,
     record_version,
     transaction_version,
@@ -312,10 +312,10 @@ def test_transaction_version_defaults_to_zero_and_is_capped() -> None:
 
 def test_unsupported_metadata_version_is_rejected() -> None:
     for level in (7, 29, 30):
-        check_metadata_version({"metadata.version": level})
+        check_feature_levels({"metadata.version": level})
     for level in (6, 31):
         with pytest.raises(UnsupportedMetadataVersion, match=str(level)):
-            check_metadata_version({"metadata.version": level})
+            check_feature_levels({"metadata.version": level})
 
 
 @pytest.mark.parametrize(

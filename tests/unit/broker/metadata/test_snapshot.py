@@ -78,6 +78,7 @@ def test_image_round_trips() -> None:
     voters = VotersRecord(voters=[VotersVoter(voter_id=1, voter_directory_id=DIR)])
     loaded, quorum = decode_snapshot(encode_image(image, QuorumRecords(1, voters)), SnapshotId(77, 5), "cluster")
     assert replace(loaded, features_epoch=0) == image
+    assert loaded.features_epoch == 76, "must not be below the epoch that clients saw before the snapshot"
     assert quorum == QuorumRecords(1, voters)
 
 

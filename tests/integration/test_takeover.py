@@ -1,0 +1,154 @@
+"""Directories that the broker cannot serve faithfully are rejected unchanged, even if they need recovery."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.replay import replay_metadata
+from odradek.broker.metadata.serde import build_control_batch, build_data_batch
+from odradek.broker.metadata.snapshot import encode_snapshot
+from odradek.broker.server.broker import Broker
+from odradek.config.loader import load_config
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.stored import cluster, raft
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import StorageError
+from tests.integration.test_startup_failures import FIRST_LOG, METADATA, read_files
+
+TOPIC_ID = bytes(range(16))
+TOPIC = cluster.TopicRecord(name="t", topic_id=TOPIC_ID)
+META_PROPERTIES = "version=1\nnode.id=1\ncluster.id=kafka\n"
+
+
+def feature(name: str, level: int) -> object:
+    return cluster.FeatureLevelRecord(name=name, feature_level=level)
+
+
+def records(*messages: object, offset: int = 1) -> bytearray:
+    return build_data_batch(messages, metadata_version=30, base_offset=offset, epoch=1, timestamp_ms=1)
+
+
+def control(message) -> bytearray:
+    return build_control_batch([message], base_offset=1, epoch=1, timestamp_ms=1)
+
+
+def write_crashed_node(root: Path, batch: bytes = b"", **quorum_state: object) -> None:
+    """Write a directory in which recovery would truncate the log, rebuild indexes and delete a partial snapshot."""
+    (root / METADATA).mkdir(parents=True)
+    (root / "meta.properties").write_text(META_PROPERTIES)
+    (root / METADATA / FIRST_LOG).write_bytes(records(feature("metadata.version", 30), offset=0) + batch + b"torn")
+    (root / METADATA / f"{1:020}-{1:010}.checkpoint.part").touch()
+    (root / METADATA / "quorum-state").write_text(json.dumps({"leaderId": 1, "leaderEpoch": 1, **quorum_state}))
+
+
+async def start_and_stop(root: Path, *overrides: str) -> None:
+    defaults = [f"log.dirs={root}", "listeners=PLAINTEXT://127.0.0.1:0", "odradek.http.listener="]
+    broker = Broker(load_config(None, {}, [*defaults, *overrides]).resolver, open_files_limit=1024)
+    await broker.start()
+    assert await broker.stop() == 0
+
+
+async def check_rejected(root: Path, reason: str, *overrides: str) -> None:
+    before = read_files(root)
+    with pytest.raises((MetadataError, StorageError), match=reason):
+        await start_and_stop(root, *overrides)
+    assert read_files(root) == before
+
+
+def read_image(root: Path) -> MetadataImage:
+    return replay_metadata(PosixFileSystem(), str(root / METADATA), "").image
+
+
+UNSUPPORTED = {
+    "nodes .1, 2, 3": control(raft.LeaderChangeMessage(voters=[raft.LeaderChangeVoter(voter_id=n) for n in (1, 2, 3)])),
+    "nodes .1, 4": control(raft.VotersRecord(voters=[raft.VotersVoter(voter_id=n) for n in (1, 4)])),
+    "kraft.version 2": control(raft.KRaftVersionRecord(k_raft_version=2)),
+    "metadata.version 31": records(feature("metadata.version", 31)),
+    "transaction.version 3": records(feature("transaction.version", 3)),
+    "after Kafka 4.3": build_batch([(None, bytes([1, 99, 0, 0]))], base_offset=1, leader_epoch=1, timestamp=1),
+    "ZooKeeper is unfinished": records(cluster.ZkMigrationStateRecord(zk_migration_state=1)),
+}
+
+
+@pytest.mark.parametrize("reason", UNSUPPORTED)
+async def test_unsupported_metadata_cannot_be_allowed(tmp_path: Path, reason: str) -> None:
+    write_crashed_node(tmp_path, UNSUPPORTED[reason])
+    await check_rejected(tmp_path, reason, "odradek.allow.unsupported=acls,other-brokers,tiered-storage")
+
+
+@pytest.mark.parametrize("state", [{"currentVoters": [{"voterId": 1}, {"voterId": 2}]}, {"leaderId": 2}])
+async def test_other_voters_in_quorum_state_are_rejected(tmp_path: Path, state: dict) -> None:
+    write_crashed_node(tmp_path, **state)
+    await check_rejected(tmp_path, "quorum of nodes")
+
+
+@pytest.mark.parametrize(
+    ("name", "record"),
+    [
+        ("acls", cluster.AccessControlEntryRecord(id=TOPIC_ID)),
+        ("other-brokers", cluster.RegisterBrokerRecord(broker_id=2)),
+        ("other-brokers", cluster.PartitionRecord(topic_id=TOPIC_ID, partition_id=0, replicas=[1, 2], isr=[2])),
+        (
+            "tiered-storage",
+            cluster.ConfigRecord(resource_type=2, resource_name="t", name="remote.storage.enable", value="True"),
+        ),
+    ],
+)
+async def test_unsupported_feature_must_be_allowed(tmp_path: Path, name: str, record: object) -> None:
+    write_crashed_node(tmp_path, records(TOPIC, record))
+    await check_rejected(tmp_path, f"add {name} to")
+    await start_and_stop(tmp_path, f"odradek.allow.unsupported={name}")
+    await check_rejected(tmp_path, f"add {name} to")
+
+
+async def test_zookeeper_directory_without_partitions_is_rejected(tmp_path: Path) -> None:
+    (tmp_path / "meta.properties").write_text("version=0\nbroker.id=1\ncluster.id=kafka\n")
+    await check_rejected(tmp_path, "ZooKeeper")
+
+
+async def test_dedicated_metadata_directory_keeps_its_identity(tmp_path: Path) -> None:
+    write_crashed_node(tmp_path / "metadata")
+    dirs = (f"log.dirs={tmp_path}/data", f"metadata.log.dir={tmp_path}/metadata")
+    await start_and_stop(tmp_path / "data")
+    await check_rejected(tmp_path, "belongs to cluster kafka", *dirs)
+    shutil.rmtree(tmp_path / "data")
+    await check_rejected(tmp_path, "belongs to node.id 1", *dirs, "node.id=2")
+    await start_and_stop(tmp_path, *dirs)
+    assert all("cluster.id=kafka" in (tmp_path / name / "meta.properties").read_text() for name in ("data", "metadata"))
+
+
+async def test_directory_that_kafka_only_formatted_keeps_its_bootstrap_records(tmp_path: Path) -> None:
+    def format_directory(level: int) -> None:
+        initial = [feature("metadata.version", level), cluster.UserScramCredentialRecord(name="alice", mechanism=1)]
+        content = encode_snapshot(iter(initial), metadata_version=level, epoch=0, last_timestamp_ms=0, now_ms=0)
+        (tmp_path / "bootstrap.checkpoint").write_bytes(content)
+        (tmp_path / "meta.properties").write_text(META_PROPERTIES)
+
+    format_directory(31)
+    await check_rejected(tmp_path, "metadata.version 31")
+    format_directory(19)
+    await start_and_stop(tmp_path)
+    image = read_image(tmp_path)
+    assert (image.features, list(image.access.credentials)) == ({"metadata.version": 19}, [("alice", 1)])
+    assert json.loads((tmp_path / METADATA / "quorum-state").read_text())["currentVoters"] == [{"voterId": 1}]
+
+
+async def test_snapshot_keeps_the_state_of_unimplemented_features(tmp_path: Path) -> None:
+    unused = [
+        cluster.DelegationTokenRecord(token_id="token", renewers=["User:bob"]),
+        cluster.RegisterControllerRecord(controller_id=1),
+        cluster.ZkMigrationStateRecord(zk_migration_state=3),
+    ]
+    config = cluster.ConfigRecord(resource_type=64, resource_name="r", name="unknown", value="v")
+    write_crashed_node(tmp_path, records(*unused, config, feature("share.version", 1)))
+    await start_and_stop(tmp_path, "metadata.log.max.record.bytes.between.snapshots=1")
+    (tmp_path / METADATA / FIRST_LOG).unlink()
+    image = read_image(tmp_path)
+    assert list(image.uninterpreted_records.values()) == unused
+    assert (image.configs, image.features["share.version"]) == ({(64, "r"): {"unknown": "v"}}, 1)
