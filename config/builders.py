@@ -57,6 +57,7 @@ def build_network_config(
         socket_receive_buffer_bytes=get("socket.receive.buffer.bytes"),
         socket_listen_backlog_size=get("socket.listen.backlog.size"),
         connections_max_idle_ms=get("connections.max.idle.ms"),
+        stall_timeout_ms=get("odradek.socket.stall.timeout.ms"),
         limits=build_connection_limits(resolver),
     )
 
@@ -428,3 +429,27 @@ def _parse_http_listener(text: str) -> tuple[str, int] | None:
 def _parse_per_ip_limits(text: str) -> tuple[tuple[str, int], ...]:
     pairs = (pair.strip().rpartition(":") for pair in text.split(",") if pair.strip())
     return tuple((host, int(count)) for host, _, count in pairs)
+
+
+def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
+    """Build the broker-wide memory limits.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The limits by config key. A negative value means no limit.
+    """
+    keys = (
+        "odradek.queued.max.response.bytes",
+        "odradek.fetch.sessions.max.partitions",
+        "odradek.groups.max.bytes",
+        "odradek.group.members.max.bytes",
+        "odradek.group.offsets.max.bytes",
+        "odradek.transactional.ids.max.bytes",
+        "odradek.open.transactions.max.bytes",
+        "odradek.max.producer.ids",
+    )
+    limits = {key: resolver.get(key) for key in keys}
+    limits["queued.max.request.bytes"] = resolver.get("queued.max.request.bytes") or -1  # as in Kafka, 0 disables it
+    return limits

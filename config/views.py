@@ -237,6 +237,7 @@ class NetworkConfig(NamedTuple):
     socket_receive_buffer_bytes: int = 102_400
     socket_listen_backlog_size: int = 50
     connections_max_idle_ms: int = 600_000
+    stall_timeout_ms: int = 30_000
     limits: ConnectionLimits = ConnectionLimits()
 
 

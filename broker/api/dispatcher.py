@@ -185,6 +185,8 @@ class RequestDispatcher:
         except ProtocolError:
             entry.stats.malformed_count += 1
             raise
+        except OSError as import_failure:  # the codec is imported on first use, which needs a file descriptor
+            raise entry.record_failure(import_failure, context) from import_failure
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
             context.request_quotas = self._quotas.create_request_quotas(
                 context.principal, context.client_id, len(frame), started_ns

@@ -19,19 +19,21 @@ import asyncio
 import logging
 import os.path
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.manager import normalize_path
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.durability import WritebackPlan
+from odradek.storage.log.durability import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
 
@@ -45,6 +47,9 @@ DropCached = Callable[[str, int, int], None]
 
 MAX_OUTSTANDING_WRITEBACKS = 2
 """Limit per partition: one writeback running and one queued. More would only mask a disk that cannot keep up."""
+
+MAX_PLANNED_FLUSHES = 32
+"""Limit per log directory, because a plan keeps its files open while it waits for an executor thread."""
 
 MAX_SYNC_PATH_DEPTH = 3
 """Number of path levels searched for the log directory of a synced file: `<log dir>/<partition dir>/<file>`."""
@@ -178,6 +183,7 @@ class LogFlusher:
         self._on_synced = on_synced
         self._tasks = TaskOwner("flushes")
         self._pending: dict[Partition, _PendingFlush] = {}
+        self._slots_by_dir: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, MAX_PLANNED_FLUSHES))
         self._timers: dict[Partition, _FlushTimer] = {}
         self._has_flushed_sealed_segments = False  # reset by poll_sealed_segments_flushed
         self.latency_seconds = Histogram()
@@ -285,12 +291,20 @@ class LogFlusher:
         log = partition.log
         with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
             await partition.durability.wait_until_written(target_offset)
-        if log.is_closed:
-            return
+        async with self._slots_by_dir[os.path.dirname(log.path)]:
+            await self._plan_and_run(
+                partition, log, partial(log.durability.plan_flush, target_offset, may_skip_indexes=may_skip_indexes)
+            )
+
+    async def _plan_and_run(
+        self, partition: Partition, log: PartitionLog, plan_flush: Callable[[], FlushPlan | None]
+    ) -> None:
         try:
-            plan = log.durability.plan_flush(target_offset, may_skip_indexes=may_skip_indexes)
+            plan = await retry_transient(lambda: None if log.is_closed else plan_flush())
         except StorageFailure as failure:
             partition.fail_log_dir(failure)
+            return
+        if log.is_closed:
             return
         if plan is None:
             partition.durability.on_flushed(log.recovery_point)

@@ -1,7 +1,7 @@
 """A client connection, which receives frames, runs one handler at a time and responds in request order.
 
 - Small frames are processed in place in a buffer shared by all connections, so an idle connection needs no buffer. A
-  large frame gets a dedicated buffer.
+  large frame gets a dedicated buffer, and may have to wait for the memory (see `memory.py`).
 - A connection processes requests for one time slice, and then waits for its turn in the run queue.
 - While a request is pending (such as a delayed fetch or JoinGroup) or the connection is muted by a quota, later
   requests are buffered up to a limit. The socket is still read in the meantime, so that a disconnect is detected.
@@ -26,6 +26,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
+from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import get_run_queue
@@ -35,6 +36,7 @@ from odradek.config.views import ListenerConfig
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, unpack_size
 from odradek.storage.errors import StorageFailure
+from odradek.storage.limits import ResourceLimit
 
 logger: Final = logging.getLogger(__name__)
 
@@ -45,9 +47,10 @@ LARGE_FRAME_THRESHOLD_BYTES: Final = SHARED_BUFFER_BYTES // 2
 Reading also pauses once this many unprocessed bytes are buffered. A partly received small frame is always below this
 limit, so it never pauses reading, and the rest of the frame can always be received.
 """
-POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
-MAX_POOLED_BUFFERS: Final = 3
-"""Number of large frame buffers kept for reuse. Faulting in new pages takes longer than receiving a frame."""
+RESTRICTED_THRESHOLD_BYTES: Final = 4 * 1024
+"""Replaces LARGE_FRAME_THRESHOLD_BYTES, and limits each read, while receive buffers use too much memory."""
+CONTENDED_TIMEOUT_FRACTION: Final = 0.1
+"""The fraction of the stall timeout that applies while other clients need a connection's resources."""
 MAX_PIPELINED_REQUESTS: Final = 64
 MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 """Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
@@ -152,13 +155,14 @@ class ConnectionResources:
     """Buffers and dependencies shared by all connections that use the same dispatcher."""
 
     __slots__ = (
-        "buffer_pool",
         "dispatcher",
         "loop",
         "max_frame_bytes",
         "monotonic_ns",
         "on_close",
         "page_loader",
+        "request_memory",
+        "response_memory",
         "run_queue",
         "shared_buffer",
         "tasks",
@@ -171,10 +175,14 @@ class ConnectionResources:
         max_frame_bytes: int,
         page_loader: PageCacheLoader,
         on_close: Callable[[Connection], None],
+        *,
+        request_memory: RequestMemory | None = None,
+        response_memory: ResponseMemory | None = None,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.shared_buffer = memoryview(bytearray(SHARED_BUFFER_BYTES))
-        self.buffer_pool: list[mmap.mmap] = []
+        self.request_memory = request_memory or RequestMemory(ResourceLimit())
+        self.response_memory = response_memory or ResponseMemory(ResourceLimit())
         self.run_queue = get_run_queue()
         self.dispatcher = dispatcher
         self.tasks = tasks
@@ -183,31 +191,22 @@ class ConnectionResources:
         self.on_close = on_close
         self.monotonic_ns = dispatcher.monotonic_ns
 
-    def acquire_buffer(self, size: int) -> mmap.mmap:
-        """Return a buffer of at least `size` bytes, or raise OSError.
-
-        An anonymous mapping uses memory only as data arrives. A client could declare a large frame and send nothing.
-        """
-        if self.buffer_pool and size <= POOLED_BUFFER_BYTES:
-            return self.buffer_pool.pop()
-        return mmap.mmap(-1, max(size, POOLED_BUFFER_BYTES), flags=mmap.MAP_PRIVATE)
-
-    def release_buffer(self, buffer: mmap.mmap) -> None:
-        """Offer a buffer for reuse. No handler may be using it."""
-        if len(buffer) == POOLED_BUFFER_BYTES and len(self.buffer_pool) < MAX_POOLED_BUFFERS:
-            self.buffer_pool.append(buffer)
-
 
 class Connection:
     """A client connection from accept to close."""
 
     __slots__ = (
+        "_buffered_bytes",
         "_eof_received",
+        "_has_unsent",
+        "_is_buffer_full",
         "_is_reading",
         "_is_resume_scheduled",
         "_is_stopping",
+        "_is_waiting_for_memory",
         "_large_buffer",
         "_page_load_task",
+        "_reserved_at",
         "_resources",
         "_socket",
         "_unmute_timer",
@@ -240,6 +239,11 @@ class Connection:
         self.context = RequestContext(connection_id, listener, client_host)
         self.send_queue = SendQueue(sock, resources.page_loader)
         self.recv_buffer = _EMPTY  # received but not yet processed
+        self._buffered_bytes = 0  # size of the allocation that `recv_buffer` is a view of
+        self._is_buffer_full = False
+        self._is_waiting_for_memory = False
+        self._reserved_at = 0.0  # when the large frame got its memory
+        self._has_unsent = False  # whether the send queue counts towards the response memory
         self._large_buffer: mmap.mmap | None = None  # held until the large frame's handler returns
         self.large_frame: memoryview | None = None  # the large frame being received, a view of that buffer
         self.large_frame_received_bytes = 0
@@ -260,6 +264,27 @@ class Connection:
     def is_busy(self) -> bool:
         """Return True if a request is pending, a response is unsent, or the connection is muted."""
         return bool(self.pending) or self._unmute_timer is not None or bool(self.send_queue)
+
+    def is_waiting_for_broker(self) -> bool:
+        """Return True if the client is waiting for the broker: for a request, a disk read or the end of a throttle."""
+        return self._page_load_task is not None if self.send_queue else self.is_busy()
+
+    def close_if_stalled(self, now: float, timeout_s: float, are_files_scarce: bool) -> bool:
+        """Close the connection and return True if it holds a large frame or scarce files for too long."""
+        idle_s, contended_timeout_s = now - self.last_active, timeout_s * CONTENDED_TIMEOUT_FRACTION
+        is_stalled = are_files_scarce and idle_s > contended_timeout_s and self.send_queue.has_file_regions()
+        if self._large_buffer is not None and not is_stalled:
+            memory = self._resources.request_memory
+            is_receiving, is_overdue = self.large_frame is not None, now - self._reserved_at > timeout_s
+            if not memory.is_blocking_others(self):
+                is_stalled = is_receiving and idle_s > timeout_s
+            elif is_receiving:
+                is_stalled = is_overdue or idle_s > contended_timeout_s
+            else:  # the handler is suspended
+                is_stalled = not memory.try_demote(self) and is_overdue
+        if is_stalled:
+            self.close()
+        return is_stalled
 
     def stop(self) -> None:
         """Stop processing new requests and close once the pending responses have been sent."""
@@ -300,6 +325,11 @@ class Connection:
         buffered_bytes = len(self.recv_buffer)
         if large_frame is not None:
             target = large_frame[self.large_frame_received_bytes :]
+        elif self._is_buffer_full:
+            self._set_reading(False)
+            return
+        elif self._resources.request_memory.is_buffering_restricted:
+            target = shared_buffer[buffered_bytes : buffered_bytes + RESTRICTED_THRESHOLD_BYTES]
         else:
             target = shared_buffer[buffered_bytes:] if buffered_bytes else shared_buffer
         try:
@@ -322,11 +352,26 @@ class Connection:
                 shared_buffer[:buffered_bytes] = self.recv_buffer
             self._process_frames(shared_buffer, buffered_bytes + received_bytes)
 
+    def _set_recv_buffer(self, data: memoryview) -> None:
+        self.recv_buffer = data
+        size = len(data)
+        self._resources.request_memory.add_buffered(size - self._buffered_bytes)
+        self._buffered_bytes = size
+
+    def on_frame_reserved(self, size: int) -> None:
+        """Continue with the frame that was waiting for memory."""
+        self._is_waiting_for_memory = False
+        self._begin_large_frame(self.recv_buffer[SIZE_PREFIX_BYTES:], size)
+        self._set_recv_buffer(_EMPTY)
+        self._resume()
+
     def _begin_large_frame(self, received: memoryview, size: int) -> None:
+        self._reserved_at = self.last_active = self._resources.loop.time()
         try:
-            buffer = self._large_buffer = self._resources.acquire_buffer(size)
+            buffer = self._large_buffer = self._resources.request_memory.acquire_buffer(size)
         except OSError as failure:
             logger.warning("cannot allocate a request buffer size=%d reason=%s", size, failure)
+            self._resources.request_memory.release(self)
             self._queue_outcome(failure)
             return
         frame = self.large_frame = memoryview(buffer)[:size]
@@ -338,13 +383,19 @@ class Connection:
         buffer = self._large_buffer
         if buffer is not None and self.large_frame is None and not (self.pending and self.pending[-1].handler):
             self._large_buffer = None
-            self._resources.release_buffer(buffer)
+            self._resources.request_memory.release_buffer(buffer)
+            self._resources.request_memory.release(self)
 
     # --- request processing ---
 
     def _process_frames(self, buffer: memoryview, end: int) -> None:
         """Process the frames in buffer[:end] for up to one time slice, and keep the rest in `recv_buffer`."""
+        if self._is_waiting_for_memory:
+            self._finish_iteration()
+            return
         resources = self._resources
+        memory = resources.request_memory
+        threshold = RESTRICTED_THRESHOLD_BYTES if memory.is_buffering_restricted else LARGE_FRAME_THRESHOLD_BYTES
         time_slice_end_ns = resources.monotonic_ns() + TIME_SLICE_NS
         position = 0
         while end - position >= SIZE_PREFIX_BYTES and self._can_process(buffer, position + SIZE_PREFIX_BYTES, end):
@@ -356,19 +407,25 @@ class Connection:
                 )
                 break
             if start + size > end:
-                if SIZE_PREFIX_BYTES + size > LARGE_FRAME_THRESHOLD_BYTES:
-                    self._begin_large_frame(buffer[start:end], size)
-                    position = end
+                if SIZE_PREFIX_BYTES + size > threshold:
+                    is_buffer_full = end - position >= threshold
+                    if memory.try_reserve(self, size, is_buffer_full):
+                        self._begin_large_frame(buffer[start:end], size)
+                        position = end
+                    else:
+                        self._is_waiting_for_memory = is_buffer_full
                 break
             if position and resources.monotonic_ns() >= time_slice_end_ns:
                 self._schedule_resume()
                 break
             position = start + size
             self._process_frame(buffer[start:position], time_slice_end_ns)
+        self._is_buffer_full = end - position >= threshold
         if position == end or self.closed:
-            self.recv_buffer = _EMPTY
+            if self._buffered_bytes:
+                self._set_recv_buffer(_EMPTY)
         elif buffer is resources.shared_buffer:
-            self.recv_buffer = memoryview(bytearray(buffer[position:end]))
+            self._set_recv_buffer(memoryview(bytearray(buffer[position:end])))
         else:
             self.recv_buffer = buffer[position:end]
         self._finish_iteration()
@@ -437,6 +494,7 @@ class Connection:
         """Send the responses that are now ready and resume processing, after `request` was delayed or has finished."""
         if self.closed:
             request.abandon()
+            self._resources.request_memory.release(self)
             return
         if request.context.throttle_ms:
             self._mute(request.context)
@@ -486,7 +544,7 @@ class Connection:
             self.close()
         elif not self._eof_received:
             if not self._is_resume_scheduled:
-                self._set_reading(len(self.recv_buffer) < LARGE_FRAME_THRESHOLD_BYTES)
+                self._set_reading(not self._is_buffer_full)
         else:
             self._set_reading(False)
             has_requests = bool(self.recv_buffer) and self._unmute_timer is not None
@@ -502,6 +560,7 @@ class Connection:
         if not self.send_queue:
             return True
         if self._page_load_task is not None:
+            self._resources.response_memory.update(self, self.send_queue.memory_bytes())
             return False  # the region must stay at the head of the queue until it is loaded
         try:
             status = self.send_queue.flush()
@@ -509,7 +568,14 @@ class Connection:
             self._close_on_error(failure)
             return False
         if status is SendStatus.DRAINED:
+            if self._has_unsent:
+                self._has_unsent = False
+                self._resources.response_memory.update(self, 0)
             return True
+        if not self._has_unsent:
+            self._has_unsent = True
+            self.last_active = self._resources.loop.time()  # the client was not idle while its request was delayed
+        self._resources.response_memory.update(self, self.send_queue.memory_bytes())
         if status is SendStatus.YIELDED:
             self.last_active = self._resources.loop.time()
             self._schedule_resume()
@@ -536,6 +602,7 @@ class Connection:
             return
         self._page_load_task = None
         if not self.closed:
+            self.last_active = self._resources.loop.time()
             self.send_queue.mark_loaded()
             if self._flush():
                 self._resume()
@@ -556,8 +623,11 @@ class Connection:
         loop.remove_writer(self._socket)
         self._socket.close()
         self.send_queue.clear()
+        self._resources.response_memory.update(self, 0)
+        if not (self.pending and self.pending[-1].survives_disconnect):  # such a handler still uses its frame
+            self._resources.request_memory.release(self)
         self.large_frame = self._large_buffer = None
-        self.recv_buffer = _EMPTY
+        self._set_recv_buffer(_EMPTY)
         for request in self.pending:
             request.abandon()
         self.pending.clear()

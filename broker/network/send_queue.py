@@ -34,6 +34,7 @@ MAX_GATHER_BYTES: Final = 256 * 1024
 """No more buffers are added to a sendmsg call of this size. This also bounds the copies that a connection holds."""
 
 MAX_IOVECS: Final = 128
+ITEM_OVERHEAD_BYTES: Final = 80
 
 SEND_CHUNK_BYTES: Final = 1024 * 1024
 """Size of the chunks in which a region is looked up in the page cache, loaded and sent.
@@ -66,6 +67,7 @@ class SendQueue:
 
     __slots__ = (
         "_items",
+        "_memory_bytes",
         "_page_loader",
         "_prefetch_ends",
         "_region_cached_bytes",
@@ -82,17 +84,37 @@ class SendQueue:
         self._region_sent_bytes = 0  # bytes already sent of the region at the head of the queue
         self._region_cached_bytes = 0  # bytes at the start of that region known to be in the page cache
         self.size_bytes = 0
+        self._memory_bytes = 0  # the result of `memory_bytes`, or 0 if buffers were added since
 
     def __bool__(self) -> bool:
         return bool(self._items)
 
     def add(self, buffers: Iterable[Any]) -> None:
         """Queue bytes-like objects and regions."""
+        self._memory_bytes = 0
         for buffer in buffers:
             size = len(buffer)
             if size:
                 self.size_bytes += size
                 self._items.append(buffer.data if isinstance(buffer, MemoryRegion) else buffer)
+
+    def memory_bytes(self) -> int:
+        """Return an upper estimate of the memory that the queue holds until it has drained."""
+        if not self._memory_bytes:
+            size = copied_size = 0
+            for item in self._items:
+                if isinstance(item, (bytes, bytearray)):
+                    size += len(item)
+                elif isinstance(item, memoryview):
+                    size += memoryview(item.obj).nbytes  # a slice keeps the whole buffer alive
+                elif len(item) <= MAX_COALESCE_BYTES:
+                    copied_size += len(item)
+            self._memory_bytes = size + min(copied_size, MAX_GATHER_BYTES) + ITEM_OVERHEAD_BYTES * len(self._items)
+        return self._memory_bytes
+
+    def has_file_regions(self) -> bool:
+        """Return whether the queue keeps any file open."""
+        return any(not isinstance(item, (bytes, bytearray, memoryview)) for item in self._items)
 
     def flush(self) -> SendStatus:
         """Send as much as possible within one time slice, without blocking.

@@ -9,11 +9,15 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
+from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.errors import is_descriptor_shortage
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
@@ -34,6 +38,7 @@ class SocketServer:
         scheduler: Runs throttle timers and the idle connection check.
         page_loader: Loads file regions into the page cache before they are sent.
         rate_quotas: Enforces connection creation rate limits.
+        resource_limits: Limits on memory and file descriptors. None disables them.
         first_reserved_fd: Reject a connection whose socket descriptor is at least this number, so that descriptors
             remain for log segments.
     """
@@ -45,9 +50,12 @@ class SocketServer:
         page_loader: PageCacheLoader,
         *,
         rate_quotas: ConnectionRateQuotas,
+        resource_limits: ResourceLimits | None = None,
         first_reserved_fd: int = sys.maxsize,
     ) -> None:
         self._config = config
+        self._resource_limits = resource_limits or ResourceLimits()
+        self._request_memory = RequestMemory(self._resource_limits.requests)
         self._rate_quotas = rate_quotas
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
@@ -131,15 +139,19 @@ class SocketServer:
         Raises:
             OSError: A socket could not start listening.
         """
-        max_frame_bytes = self._config.socket_request_max_bytes
-        broker_resources = ConnectionResources(
-            dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
+        create_resources = partial(
+            ConnectionResources,
+            tasks=self._tasks,
+            max_frame_bytes=self._config.socket_request_max_bytes,
+            page_loader=self._page_loader,
+            on_close=self._on_connection_closed,
+            request_memory=self._request_memory,
+            response_memory=ResponseMemory(self._resource_limits.responses),
         )
+        broker_resources = create_resources(dispatcher)
         self._resources = dict.fromkeys((listener.name for _, listener in self._listening_sockets), broker_resources)
         if controller_dispatcher is not None:
-            controller_resources = ConnectionResources(
-                controller_dispatcher, self._tasks, max_frame_bytes, self._page_loader, self._on_connection_closed
-            )
+            controller_resources = create_resources(controller_dispatcher)
             self._resources.update(
                 dict.fromkeys((listener.name for listener in self.controller_listeners), controller_resources)
             )
@@ -162,7 +174,10 @@ class SocketServer:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as failure:
-                logger.error("accept failed listener=%s reason=%s", listener.name, failure)
+                if is_descriptor_shortage(failure):
+                    self._resource_limits.descriptors.hit_count += 1
+                else:
+                    logger.error("accept failed listener=%s reason=%s", listener.name, failure)
                 self._loop.remove_reader(listening_socket)
                 self._scheduler.call_later(ACCEPT_PAUSE_MS, self._resume_accepting, listening_socket, listener)
                 return
@@ -264,11 +279,31 @@ class SocketServer:
     def _resume_rejection_log(self) -> None:
         self._is_rejection_log_suppressed = False
 
+    def reclaim_resources(self) -> None:
+        """Close stalled connections and release idle buffers. Call about once per second."""
+        self._request_memory.release_idle_pool()
+        are_files_scarce = self._resource_limits.pinned_files.is_half_used
+        if not are_files_scarce and not self._resource_limits.requests.used:
+            return
+        now, timeout_ms = self._loop.time(), self._config.stall_timeout_ms
+        stalled = [
+            connection
+            for connection in tuple(self)
+            if connection.close_if_stalled(now, timeout_ms / 1000, are_files_scarce)
+        ]
+        if stalled:
+            logger.warning(
+                "closed stalled connections count=%d first_peer=%s odradek.socket.stall.timeout.ms=%d",
+                len(stalled),
+                stalled[0].client_host,
+                timeout_ms,
+            )
+
     def _close_idle(self) -> None:
-        """Close connections that exceed connections.max.idle.ms and have no request in progress."""
+        """Close connections that exceed connections.max.idle.ms, including those whose client has stopped reading."""
         idle_cutoff = self._loop.time() - self._config.connections_max_idle_ms / 1000
         for connection in tuple(self._connections.values()):
-            if connection.last_active <= idle_cutoff and not connection.is_busy():
+            if connection.last_active <= idle_cutoff and not connection.is_waiting_for_broker():
                 connection.close()
 
     def _on_connection_closed(self, connection: Connection) -> None:

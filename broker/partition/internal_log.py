@@ -9,6 +9,7 @@ from functools import partial
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import append_marker
+from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import parse_header
@@ -125,7 +126,11 @@ class InternalTopicLog:
 
     async def _read(self, log: PartitionLog, offset: int) -> bytes:
         try:
-            result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
+            result = await retry_transient(
+                partial(
+                    log.read, offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True
+                )
+            )
             if result.region is None:
                 return b""
             try:

@@ -30,8 +30,6 @@ from odradek.storage.types import TopicPartition
 
 logger: Final = logging.getLogger(__name__)
 
-MAX_INLINE_LOG_CREATIONS: Final = 4
-"""Maximum number of logs to create on the event loop, at about 0.5 ms each."""
 
 LogConfigProvider = Callable[[str, MetadataImage], LogConfig]
 DirFailureCallback = Callable[[LogDir, StorageFailure], None]
@@ -146,10 +144,10 @@ class PartitionManager:
         """Take the log directory in which an I/O error occurred offline, along with its partitions.
 
         Args:
-            failure: The error. Ignored if its path is outside `log.dirs`.
+            failure: The error. Ignored if it is transient or its path is outside `log.dirs`.
         """
         log_dir = self._logs.dir_for_path(failure.path)
-        if log_dir is not None:
+        if log_dir is not None and not failure.is_transient:
             self.handle_log_dir_failure(log_dir, failure)
 
     def handle_log_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
@@ -200,14 +198,14 @@ class PartitionManager:
 
         Returns:
             A blocking callable that creates the logs and returns failures for `handle_storage_failure`, or None if
-            there are few enough logs to create on the event loop.
+            there are no new logs.
         """
         missing = [
             entry
             for entry in delta.created_partitions
             if self._node_id in entry.image.replicas and entry.topic_partition not in self._logs.logs
         ]
-        if len(missing) <= MAX_INLINE_LOG_CREATIONS:
+        if not missing:
             return None
         configs = {entry.topic.name: self._get_log_config(entry.topic.name, image) for entry in missing}
 

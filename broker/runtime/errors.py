@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import os
 
-from odradek.storage.errors import LogClosed, StorageFailure
+from odradek.storage.errors import DESCRIPTOR_ERRNOS, LogClosed, StorageFailure
 
 
 class AlreadyReportedError(Exception):
     """Base class for errors whose root cause has already been logged, and which need no traceback."""
+
+
+def is_descriptor_shortage(failure: BaseException) -> bool:
+    """Return whether a system call or a lazy import failed for lack of file descriptors.
+
+    Args:
+        failure: Any exception.
+    """
+    if isinstance(failure, ImportError):  # dlopen reports only a message
+        return any(os.strerror(code) in str(failure) for code in DESCRIPTOR_ERRNOS)
+    return isinstance(failure, OSError) and failure.errno in DESCRIPTOR_ERRNOS
 
 
 def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
@@ -20,6 +31,8 @@ def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
     Returns:
         The exception if it may indicate a bug, or None for disk failures and their secondary errors.
     """
+    if is_descriptor_shortage(failure):
+        return None
     return None if isinstance(failure, (StorageFailure, LogClosed, AlreadyReportedError)) else failure
 
 

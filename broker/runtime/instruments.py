@@ -6,6 +6,8 @@ instead.
 
 from __future__ import annotations
 
+from odradek.broker.runtime.limits import ResourceLimits
+
 LATENCY_BOUNDS_SECONDS = (
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
     *(5.0, 10.0, 30.0),
@@ -202,9 +204,10 @@ class DeliveryStats:
 class BrokerStats:
     """Broker-wide statistics, excluding those of the storage layer."""
 
-    __slots__ = ("deliveries", "rejected_frames", "requests", "scrapes")
+    __slots__ = ("deliveries", "limits", "rejected_frames", "requests", "scrapes")
 
-    def __init__(self) -> None:
+    def __init__(self, limits: ResourceLimits | None = None) -> None:
+        self.limits = limits or ResourceLimits()
         self.deliveries = DeliveryStats()
         self.scrapes = ScrapeStats()
         self.requests: dict[str, RequestStats] = {}

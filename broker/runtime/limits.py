@@ -1,16 +1,23 @@
 """Divides the process's file descriptor and memory limits among their uses.
 
 Log segments get up to half of the descriptors, a fixed number is reserved for other files, and connections get the
-rest. Otherwise too many clients could make opening a file fail, which would take a log directory offline.
+rest. Otherwise too many clients could make opening a file fail.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 
 from odradek._platform import memory_limit_bytes
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
+
+logger = logging.getLogger(__name__)
+
+HIT_LOG_INTERVAL_MS = 10_000
+RECENT_HIT_MS = 300_000
 
 RESERVED_FDS = 256
 """Descriptors reserved for checkpoints, snapshots, flushes of rolled segments, listeners and pipes.
@@ -22,6 +29,54 @@ MIN_OPEN_SEGMENT_FILES = 8 * FILES_PER_SEGMENT
 
 PAGE_CACHE_FRACTION = 0.5
 """The default limit on recently written log data in the page cache, as a fraction of the memory limit."""
+
+
+class ResourceLimits:
+    """The broker-wide limits. Metrics, health checks and log messages are derived from this table.
+
+    Args:
+        maximums: The result of `build_resource_limits`. None disables all limits.
+    """
+
+    def __init__(self, maximums: Mapping[str, int] | None = None) -> None:
+        def configured(key: str) -> ResourceLimit:
+            return ResourceLimit(key, -1 if maximums is None else maximums[key])
+
+        self.requests = configured("queued.max.request.bytes")
+        self.responses = configured("odradek.queued.max.response.bytes")
+        self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
+        self.groups = configured("odradek.groups.max.bytes")
+        self.members = configured("odradek.group.members.max.bytes")
+        self.offsets = configured("odradek.group.offsets.max.bytes")
+        self.transactional_ids = configured("odradek.transactional.ids.max.bytes")
+        self.open_transactions = configured("odradek.open.transactions.max.bytes")
+        self.producer_ids = configured("odradek.max.producer.ids")
+        self.pinned_files = ResourceLimit("pinned.files")  # closed files that responses or flushes keep open
+        self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
+        self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
+
+    def __iter__(self) -> Iterator[ResourceLimit]:
+        return (value for value in vars(self).values() if isinstance(value, ResourceLimit))
+
+    def log_hits(self, now_ms: float) -> None:
+        """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.
+
+        Args:
+            now_ms: Monotonic time.
+        """
+        for limit in self:
+            count, logged_ms = self._last_logged.get(limit, (0, float("-inf")))
+            if limit.hit_count > count and now_ms - logged_ms >= HIT_LOG_INTERVAL_MS:
+                self._last_logged[limit] = limit.hit_count, now_ms
+                logger.warning("limit reached %s hits=%d", limit, limit.hit_count - count)
+
+    def recently_hit(self, now_ms: float) -> list[ResourceLimit]:
+        """Return the limits that `log_hits` reported within RECENT_HIT_MS.
+
+        Args:
+            now_ms: Monotonic time.
+        """
+        return [limit for limit, (_, logged_ms) in self._last_logged.items() if now_ms - logged_ms < RECENT_HIT_MS]
 
 
 def max_open_segment_files(fd_limit: int) -> int:

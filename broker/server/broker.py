@@ -41,6 +41,7 @@ from odradek.config.builders import build_metrics_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.uuids import random_uuid
+from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,7 @@ METADATA_MAINTENANCE_INTERVAL_MS = 60_000
 
 `metadata.log.max.snapshot.interval.ms` is used instead if it is shorter.
 """
+LIMIT_CHECK_INTERVAL_MS = 1_000
 DRAIN_TIMEOUT_FRACTION = 0.5
 """Fraction of the shutdown timeout for draining connections. The rest is for flushing acknowledged data."""
 
@@ -352,6 +354,12 @@ class Broker:
             create_dispatcher(routes),
             create_dispatcher(controller_routes) if network.socket_server.controller_listeners else None,
         )
+        runtime.scheduler.schedule_periodic("limits", LIMIT_CHECK_INTERVAL_MS, self._check_limits)
+
+    def _check_limits(self) -> None:
+        self._network.socket_server.reclaim_resources()
+        self._fetch_api.release_pinned_files()
+        self._runtime.limits.log_hits(monotonic_ms(self._runtime.clock))
 
     async def _drain_listeners(self) -> None:
         self._network.socket_server.stop_accepting()

@@ -28,9 +28,11 @@ from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.descriptors import DescriptorShortageHandler
 from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import (
+    ResourceLimits,
     current_thread_predicate,
     default_page_cache_bytes,
     first_reserved_fd,
@@ -46,6 +48,7 @@ from odradek.config.builders import (
     build_log_manager_config,
     build_network_config,
     build_quota_config,
+    build_resource_limits,
 )
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import build_log_config
@@ -79,7 +82,8 @@ class RuntimeComponents:
         self.clock = SystemClock()
         self.rng = SystemRng()
         self.started_ns = self.clock.monotonic_ns()
-        self.stats = BrokerStats()
+        self.limits = ResourceLimits(build_resource_limits(static_resolver))
+        self.stats = BrokerStats(self.limits)
         self.executors = Executors()
         self.scheduler = Scheduler()
         self.tasks = TaskOwner("broker")
@@ -102,7 +106,12 @@ class StorageComponents:
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
-        self.fs = PosixFileSystem(self.fsync_stats.run)
+        limits = runtime.limits
+        limits.descriptors.maximum = open_files_limit
+        limits.pinned_files.maximum = max_files = max_open_segment_files(open_files_limit)
+        open_files = OpenSegmentCache(max_files, current_thread_predicate(), limits.pinned_files)
+        self._on_descriptor_shortage = DescriptorShortageHandler(open_files, limits.descriptors)
+        self.fs = PosixFileSystem(self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files)
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         stats = StorageStats()
         stats.observe_delivery_lateness = runtime.stats.deliveries.observe_lateness
@@ -115,7 +124,7 @@ class StorageComponents:
             producer_id_expiration_ms=log_manager_config.producer_id_expiration_ms,
             stats=stats,
             page_cache=page_cache,
-            open_files=OpenSegmentCache(max_open_segment_files(open_files_limit), current_thread_predicate()),
+            open_files=open_files,
         )
         self.fsync_stats.register_dirs((*(log_dir.path for log_dir in self.logs.dirs), runtime.config.metadata_log_dir))
         self.recovery = LogRecoveryManager(
@@ -178,6 +187,7 @@ class StorageComponents:
         image = self._runtime.image()
         topic_config = cache(lambda topic: self._runtime.dynamic_config.log_config(topic, image))
         await self.recovery.load(lambda tp: topic_config(tp.topic))
+        self._on_descriptor_shortage.may_evict = True
         if not any(self.logs.online_dirs()):
             raise NoUsableDir("all log directories failed during log loading")
         if self.metadata_dir.failure is not None:
@@ -255,6 +265,8 @@ class NetworkComponents:
             runtime.config.max_incremental_fetch_session_cache_slots,
             partial(random_session_id, runtime.rng),
             runtime.scheduler.now_ms,
+            runtime.limits.fetch_sessions,
+            lambda: len(storage.partitions) + storage.partitions.offline_count,
         )
         self.quotas = ClientQuotaPublisher(
             build_quota_config(runtime.static_resolver), config, runtime.clock.monotonic_ns, runtime.tasks
@@ -267,5 +279,6 @@ class NetworkComponents:
                 runtime.executors, runtime.tasks, read_ahead_bytes, storage.partitions.handle_storage_failure
             ),
             rate_quotas=self.quotas.connections,
+            resource_limits=runtime.limits,
             first_reserved_fd=first_reserved_fd(open_files_limit),
         )

@@ -59,7 +59,9 @@ def build_routes(
     partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
     now_ms = partial(monotonic_ms, runtime.clock)
     subscriptions = ClientMetricsManager(now_ms, runtime.rng.random_bytes, network.client_metrics.remove)
-    fetch = FetchApi(partitions, image, network.fetch_sessions, LeaderHints(image), config.fetch_max_bytes)
+    fetch = FetchApi(
+        partitions, image, network.fetch_sessions, LeaderHints(image), config.fetch_max_bytes, runtime.limits
+    )
     handlers = (
         ProduceApi(
             partitions, image, LeaderHints(image), executors, coordinators.verifier, INTERNAL_TOPICS, runtime.clock

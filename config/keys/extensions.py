@@ -72,6 +72,86 @@ KEYS: tuple[ConfigKey, ...] = (
         "cluster metadata uses one of them.",
     ),
     broker_key(
+        "odradek.socket.stall.timeout.ms",
+        INT,
+        30_000,
+        Range(1),
+        LOW,
+        "Time after which a connection is closed if it stops sending in the middle of a large request. A tenth of it "
+        "applies while other clients wait for its memory or file descriptors.",
+    ),
+    broker_key(
+        "odradek.queued.max.response.bytes",
+        LONG,
+        104_857_600,
+        Range(-1),
+        MEDIUM,
+        "Maximum memory for responses that clients have not read yet. Above it, the connections that have been "
+        "stalled for longest are closed. -1 means no limit.",
+    ),
+    broker_key(
+        "odradek.fetch.sessions.max.partitions",
+        LONG,
+        250_000,
+        Range(-1),
+        MEDIUM,
+        "Maximum number of partitions in all fetch sessions. Consumers that get no session send full fetch requests. "
+        "-1 means no limit.",
+    ),
+    broker_key(
+        "odradek.groups.max.bytes",
+        LONG,
+        67_108_864,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for groups, excluding members and offsets. At the limit, new groups are rejected. "
+        "-1 means no limit.",
+    ),
+    broker_key(
+        "odradek.group.members.max.bytes",
+        LONG,
+        134_217_728,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for group members, their subscriptions and assignments. At the limit, new members "
+        "are rejected. -1 means no limit.",
+    ),
+    broker_key(
+        "odradek.group.offsets.max.bytes",
+        LONG,
+        268_435_456,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for committed offsets. At the limit, groups can only update the offsets that they "
+        "already have. -1 means no limit.",
+    ),
+    broker_key(
+        "odradek.transactional.ids.max.bytes",
+        LONG,
+        67_108_864,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for transactional ids. At the limit, new ids are rejected. -1 means no limit.",
+    ),
+    broker_key(
+        "odradek.open.transactions.max.bytes",
+        LONG,
+        134_217_728,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for the partitions and offsets of open transactions. At the limit, adding more "
+        "fails with a retriable error. -1 means no limit.",
+    ),
+    broker_key(
+        "odradek.max.producer.ids",
+        LONG,
+        400_000,
+        Range(-1),
+        MEDIUM,
+        "Maximum number of producer ids, counted once per partition. One partition may use a quarter. At the limit, "
+        "new producers are rejected, except by partitions that have few. -1 means no limit.",
+    ),
+    broker_key(
         "odradek.logger.levels",
         LIST,
         (),

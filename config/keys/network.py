@@ -182,10 +182,11 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "queued.max.request.bytes",
         LONG,
-        -1,
+        209_715_200,
         None,
         MEDIUM,
-        "Maximum total size of queued requests before the broker stops reading from sockets. -1 means no limit.",
+        "Maximum memory for requests that are being received or processed. At the limit, large requests wait and small "
+        "ones continue. -1, which is Kafka's default, means no limit.",
     ),
     broker_key("request.timeout.ms", INT, 30_000, None, HIGH, "Maximum time to wait for the response to a request."),
     broker_key(

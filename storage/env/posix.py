@@ -7,11 +7,16 @@ import os
 import stat
 from collections.abc import Callable, Sequence
 from os import pread, pwrite
+from typing import Any, TypeVar
 
 from odradek import _platform
 from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
+from odradek.storage.errors import DESCRIPTOR_ERRNOS
+from odradek.storage.limits import ResourceLimit
+
+T = TypeVar("T")
 
 READ_ONLY_FLAGS = os.O_RDONLY | os.O_NONBLOCK  # without O_NONBLOCK, opening a FIFO would block until it has a writer
 
@@ -28,13 +33,16 @@ class PosixFile:
     """An open file descriptor.
 
     `pin` and `unpin` count the operations that still use the descriptor, such as a response being sent from the file.
-    `close` is deferred until that count is zero.
+    `close` is deferred until that count is zero, and the file counts towards `pinned_files` in the meantime.
     """
 
-    __slots__ = ("_is_close_requested", "_pin_count", "_run_sync", "fd", "path")
+    __slots__ = ("_is_close_requested", "_pin_count", "_pinned_files", "_run_sync", "fd", "path")
 
-    def __init__(self, fd: int, path: str, run_sync: RunSync = default_run_sync) -> None:
+    def __init__(
+        self, fd: int, path: str, run_sync: RunSync = default_run_sync, pinned_files: ResourceLimit | None = None
+    ) -> None:
         self.path = path
+        self._pinned_files = pinned_files or ResourceLimit()
         self._run_sync = run_sync
         self.fd = fd  # -1 once closed
         self._pin_count = 0
@@ -114,13 +122,17 @@ class PosixFile:
 
     def close(self) -> None:
         """Close the file now, or when the last pin is released."""
-        self._is_close_requested = True
         if self._pin_count == 0:
             self._close_now()
+        elif not self._is_close_requested and self.fd >= 0:
+            self._is_close_requested = True
+            self._pinned_files.used += 1
 
     def _close_now(self) -> None:
         fd, self.fd = self.fd, -1
         if fd >= 0:
+            if self._is_close_requested:
+                self._pinned_files.used -= 1
             os.close(fd)
 
     def __del__(self) -> None:
@@ -244,25 +256,43 @@ class PosixFileSystem:
 
     Args:
         run_sync: Wrapper that runs every fsync and fdatasync.
+        on_descriptor_shortage: Called after EMFILE or ENFILE. Returns whether to try again.
+        pinned_files: Counts the files that are open only because they are pinned.
     """
 
-    __slots__ = ("_buffer_pool", "_run_sync")
+    __slots__ = ("_buffer_pool", "_on_descriptor_shortage", "_pinned_files", "_run_sync")
 
-    def __init__(self, run_sync: RunSync = default_run_sync) -> None:
+    def __init__(
+        self,
+        run_sync: RunSync = default_run_sync,
+        on_descriptor_shortage: Callable[[], bool] = lambda: False,
+        pinned_files: ResourceLimit | None = None,
+    ) -> None:
+        self._on_descriptor_shortage = on_descriptor_shortage
+        self._pinned_files = pinned_files
         self._run_sync = run_sync
         self._buffer_pool = AlignedBufferPool()  # shared by all direct files
+
+    def _open_with(self, opener: Callable[..., T], *args: Any) -> T:
+        """Call a function that allocates a descriptor. Every such call must use this method."""
+        while True:
+            try:
+                return opener(*args)
+            except OSError as error:
+                if error.errno not in DESCRIPTOR_ERRNOS or not self._on_descriptor_shortage():
+                    raise
 
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> PosixFile:
         """Open an existing file, or create it when missing and `create` is set."""
         flags = os.O_RDWR if writable else READ_ONLY_FLAGS
         if create:
             flags |= os.O_CREAT
-        return PosixFile(_open_regular_file(path, flags)[0], path, self._run_sync)
+        return PosixFile(self._open_with(_open_regular_file, path, flags)[0], path, self._run_sync, self._pinned_files)
 
     def open_direct(self, path: str) -> PosixDirectFile | None:
         """Open an existing file with O_DIRECT; return None if the file system does not support it."""
         try:
-            fd = os.open(path, os.O_RDWR | _platform.O_DIRECT | os.O_CLOEXEC)
+            fd = self._open_with(os.open, path, os.O_RDWR | _platform.O_DIRECT | os.O_CLOEXEC)
         except OSError as error:
             if error.errno == errno.EINVAL:
                 return None
@@ -282,8 +312,8 @@ class PosixFileSystem:
         Raises:
             OSError: The file is missing, unreadable or not a regular file.
         """
-        fd, size = _open_regular_file(
-            path, READ_ONLY_FLAGS
+        fd, size = self._open_with(
+            _open_regular_file, path, READ_ONLY_FLAGS
         )  # avoids a file object: startup reads thousands of small files
         try:
             data = pread(fd, size, 0)
@@ -295,7 +325,7 @@ class PosixFileSystem:
 
     def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
         """Create or replace the content of `path`."""
-        fd, _ = _open_regular_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK)
+        fd, _ = self._open_with(_open_regular_file, path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK)
         try:
             view = memoryview(data)
             while view:
@@ -308,7 +338,7 @@ class PosixFileSystem:
     def list_dir(self, path: str) -> list[DirEntry]:
         """Return the entries sorted by name. An entry whose stat fails is neither a file nor a directory."""
         entries = []
-        with os.scandir(path) as dir_entries:
+        with self._open_with(lambda: os.scandir(path)) as dir_entries:
             for entry in dir_entries:
                 try:
                     stat_result = entry.stat()
@@ -369,7 +399,7 @@ class PosixFileSystem:
 
     def sync_dir(self, path: str) -> None:
         """Make creations, renames and removals in `path` durable."""
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fd = self._open_with(os.open, path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             self._run_sync(_platform.fsync, fd, path)
         finally:
@@ -384,7 +414,7 @@ class PosixFileSystem:
             size: Length of the range in bytes.
         """
         try:
-            fd, _ = _open_regular_file(path, READ_ONLY_FLAGS)
+            fd, _ = self._open_with(_open_regular_file, path, READ_ONLY_FLAGS)
         except FileNotFoundError:
             return
         try:
@@ -394,7 +424,7 @@ class PosixFileSystem:
 
     def lock(self, path: str) -> PosixLock:
         """Acquire an exclusive file lock, or raise BlockingIOError if another broker holds it."""
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        fd = self._open_with(os.open, path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             _platform.lock_file(fd)
         except OSError:
@@ -404,7 +434,7 @@ class PosixFileSystem:
 
     def open_dir(self, path: str) -> PosixDirHandle:
         """Open an existing directory."""
-        return PosixDirHandle(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        return PosixDirHandle(self._open_with(os.open, path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
     def space(self, path: str) -> DiskSpace:
         """Return the disk space of the file system that contains `path`."""

@@ -20,6 +20,7 @@ Source: Kafka's UnifiedLog.append, LocalLog.roll.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from odradek.config.views import LogConfig
@@ -228,26 +229,37 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
 
     Raises:
         IndexTooSmall: segment.index.bytes is too small. The log is unchanged.
-        OSError: A file operation failed.
+        OSError: A file operation failed. The log stays readable, and the roll can be retried.
     """
     check_index_size(state.config)
     active = state.segments.active
     is_recreated = active.base_offset == new_base_offset
-    if is_recreated:
-        assert active.log.size == 0, f"{active} is not empty, so it cannot be recreated"
-        state.segments.remove(active)
-        active.unlink()
-    else:
-        # Record this segment's files for the next flush, which would otherwise skip them if the recovery point is
-        # already at the end of the segment.
-        state.unsynced_files += active.file_paths()
-        active.seal()
-        state.segments.mark_used(active)
-        state.producers.map_end_offset = new_base_offset
-        # No fsync is needed, because loading detects and replaces a partially written snapshot.
-        take_snapshot(state.fs, state.path, state.producers, sync=False)
     segment = state.new_segment(new_base_offset)
-    segment.create_files()
+    try:
+        if is_recreated:
+            assert active.log.size == 0, f"{active} is not empty, so it cannot be recreated"
+            active.seal()
+            active.release_files()
+            segment.activate()
+            state.segments.remove(active)
+        else:
+            active.seal()
+            state.producers.map_end_offset = new_base_offset
+            # No fsync is needed, because loading detects and replaces a partially written snapshot.
+            take_snapshot(state.fs, state.path, state.producers, sync=False)
+            segment.create_files()
+            state.segments.mark_used(active)
+            # Record this segment's files for the next flush, which would otherwise skip them if the recovery point is
+            # already at the end of the segment.
+            state.unsynced_files += active.file_paths()
+    except OSError:
+        # The old segment may be partly sealed, so the next append must repeat the roll.
+        active.is_active = active.is_index_full = True
+        segment.release_files()
+        if not is_recreated:
+            with suppress(OSError):
+                segment.unlink()
+        raise
     state.segments.add(segment)
     state.is_dir_dirty = True
     state.stats.rolled_segments += 1
@@ -330,6 +342,8 @@ class LogAppender:
         if leader_epoch != epochs.latest_epoch:
             epochs.assign(leader_epoch, base_offset)
         try:
+            if marker is not None and marker.is_abort:
+                self._prepare_abort(segment, header.producer_id)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
             raise self._undo_append(segment, segment_size, base_offset, error) from error
@@ -391,6 +405,8 @@ class LogAppender:
         for epoch, base_offset in batch_set.epochs:
             state.epochs.assign(epoch, base_offset)
         try:
+            if any(update[1] is not None and update[1].is_abort for update in batch_set.producer_updates):
+                segment.txn_index.prepare_append()
             segment.append_batches(data[: batch_set.size], batch_set.batches)
         except (OSError, CorruptIndex) as error:
             raise self._undo_append(segment, segment_size, first_offset, error) from error
@@ -428,6 +444,12 @@ class LogAppender:
             state.offsets.log_start_offset,
             is_duplicate=True,
         )
+
+    def _prepare_abort(self, segment: LogSegment, producer_id: int) -> None:
+        """Open the transaction index first. A marker without its index entry would expose the aborted records."""
+        entry = self._state.producers.producers.get(producer_id)
+        if entry is not None and entry.has_ongoing_transaction:
+            segment.txn_index.prepare_append()
 
     def _update_producer_state(self, segment: LogSegment, header: BatchHeader, marker: EndTxnMarker | None) -> None:
         """Apply a written batch to the producer state.

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.env.fs import File, FileSystem
-from odradek.storage.errors import CorruptIndex
+from odradek.storage.errors import DESCRIPTOR_ERRNOS, CorruptIndex
 from odradek.storage.segment.open_files import OpenSegmentHandle
 
 PAGE_ENTRIES: Final = 512  # the binary search ends with one read of at most this many entries
@@ -115,7 +115,11 @@ class IndexFile:
         self._write_buffer += entries
         self.count += count
         if len(self._write_buffer) >= MAX_BUFFERED_ENTRIES * self.entry_size:
-            self._write_buffered()
+            try:
+                self._write_buffered()
+            except OSError as error:
+                if error.errno not in DESCRIPTOR_ERRNOS:  # otherwise the entries stay buffered
+                    raise
 
     def _write_buffered(self) -> File:
         """Write the buffered entries and return the open file."""

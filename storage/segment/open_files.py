@@ -15,6 +15,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from odradek.storage.limits import ResourceLimit
+
 FILES_PER_SEGMENT: Final = 5
 """The maximum number of descriptors per segment: the `.log`, its direct I/O handle and three indexes."""
 
@@ -46,11 +48,25 @@ class OpenSegmentCache:
     Args:
         max_files: Maximum number of open files, or None for no limit.
         is_owner_thread: Returns whether the caller is on the event loop thread.
+        pinned_files: Counts the evicted or deleted files that are still in use. The cache shrinks by that number.
     """
 
-    __slots__ = ("_file_count", "_file_count_by_segment", "_is_owner_thread", "_size_by_segment", "max_files")
+    __slots__ = (
+        "_file_count",
+        "_file_count_by_segment",
+        "_is_owner_thread",
+        "_pinned_files",
+        "_size_by_segment",
+        "max_files",
+    )
 
-    def __init__(self, max_files: int | None = None, is_owner_thread: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        max_files: int | None = None,
+        is_owner_thread: Callable[[], bool] = lambda: True,
+        pinned_files: ResourceLimit | None = None,
+    ) -> None:
+        self._pinned_files = pinned_files or ResourceLimit()
         self.max_files = max_files
         self._is_owner_thread = is_owner_thread
         self._size_by_segment: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
@@ -67,8 +83,15 @@ class OpenSegmentCache:
         if count < FILES_PER_SEGMENT:
             self._file_count_by_segment[segment] = count + 1
             self._file_count += 1
-        if self.max_files is not None and self._file_count > self.max_files and self._is_owner_thread():
-            self._evict(self.max_files, exclude=segment)
+        if self.max_files is not None:
+            max_files = max(self.max_files - self._pinned_files.used, self.max_files // 8)
+            if self._file_count > max_files and self._is_owner_thread():
+                self._evict(max_files, exclude=segment)
+
+    def shrink(self) -> None:
+        """Close half of the files, because the process has run out of descriptors. Call on the event loop thread."""
+        if self.max_files is not None:
+            self._evict(self._file_count // 2, exclude=None)
 
     def disable_eviction(self) -> None:
         """Stop evicting, before the logs are handed to other threads to be closed."""
@@ -80,9 +103,11 @@ class OpenSegmentCache:
         count = self._file_count_by_segment.pop(segment, 0)
         self._file_count -= count
 
-    def _evict(self, max_files: int, *, exclude: OpenSegment) -> None:
+    def _evict(self, max_files: int, *, exclude: OpenSegment | None) -> None:
         """Close idle segments until the limit is met, visiting each at most twice."""
         for _ in range(2 * len(self._size_by_segment)):
+            if not self._size_by_segment:
+                return
             segment, previous_size = self._size_by_segment.popitem(last=False)
             if segment is exclude or segment.has_pending_writes or segment.size != previous_size:
                 self._size_by_segment[segment] = segment.size

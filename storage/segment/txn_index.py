@@ -80,6 +80,10 @@ class TransactionIndex:
             if txn.last_offset < self.base_offset or txn.last_offset <= txn.first_offset:
                 raise CorruptIndex(self.path, f"{txn} does not belong to a segment at {self.base_offset}")
 
+    def prepare_append(self) -> None:
+        """Create and open the file, so that the next `append` needs no new descriptor. May raise OSError."""
+        self._open(create=True)
+
     def append(self, txn: AbortedTxn) -> None:
         """Add an entry, creating the file with the first one.
 

@@ -35,6 +35,7 @@ from odradek.broker.partition.errors import InconsistentTopicIdRequested, Partit
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import (
@@ -50,11 +51,15 @@ from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
 from odradek.storage.delivery.watermark import ScanBudget
 from odradek.storage.errors import OffsetOutOfRange, StorageError, StorageFailure
+from odradek.storage.segment.region import MemoryRegion
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
 
 READS_PER_CLOCK_CHECK: Final = 32
 """A fetch reads this many partitions at a time, and yields to other connections once its time slice has ended."""
+
+REDUCED_FETCH_BYTES: Final = 1024 * 1024
+"""The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
 
 _READ_ORDER: Final = attrgetter("order")
 
@@ -68,6 +73,7 @@ class FetchApi:
         sessions: The fetch session cache.
         leader_hints: Supplies leader hints for error responses.
         max_bytes: Broker limit on the response size (fetch.max.bytes).
+        limits: Responses get smaller when these limits on pinned files and response memory are half used.
     """
 
     def __init__(
@@ -77,7 +83,11 @@ class FetchApi:
         sessions: FetchSessionCache,
         leader_hints: LeaderHints,
         max_bytes: int,
+        limits: ResourceLimits | None = None,
     ) -> None:
+        limits = limits or ResourceLimits()
+        self.pinned_files = limits.pinned_files
+        self.response_memory = limits.responses
         self.partitions = partitions
         self.image = image
         self.sessions = sessions
@@ -90,6 +100,11 @@ class FetchApi:
         """Complete all delayed fetches with the available data and stop delaying new ones. Called at shutdown."""
         self.is_stopping = True
         self.purgatory.expire_all()
+
+    def release_pinned_files(self) -> None:
+        """Complete the delayed fetches if too many files are pinned, since they hold regions while they wait."""
+        if self.pinned_files.is_half_used:
+            self.purgatory.expire_all()
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -264,6 +279,8 @@ class _FetchReader:
 
     def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
         max_bytes = min(request.max_bytes, api.max_bytes)
+        if api.response_memory.is_half_used:
+            max_bytes = min(max_bytes, REDUCED_FETCH_BYTES)
         if context.request_quotas is not None:
             max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
         self._api = api
@@ -342,6 +359,8 @@ class _FetchReader:
         if log.delivery is not None:
             self.scheduled.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
+        if params.fetch_offset < max_offset and not self._may_pin_file():
+            max_offset = params.fetch_offset  # the client gets these records with a later fetch
         max_bytes = max(0, min(params.max_bytes, self._max_bytes - self._bytes_read))
         records = log.read(
             params.fetch_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self._bytes_read
@@ -351,6 +370,8 @@ class _FetchReader:
         if 0 < self._bytes_read < self._min_bytes and params.fetch_offset < max_offset:
             if records.size and records.segment_base_offset < log.durability.sealed_end_offset:
                 self._min_bytes = 0  # a read covers one segment, so waiting would not extend it
+            elif self._bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion):
+                self._min_bytes = 0
             elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
                 self._size_limited.add(cached)
                 self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
@@ -358,6 +379,18 @@ class _FetchReader:
             result.aborted_transactions = (
                 log.transactions.collect_aborted_for_fetch(params.fetch_offset, records) if records.size else []
             )
+
+    def _may_pin_file(self) -> bool:
+        """Return whether to read another region. The second half of the limit is for each response's first region."""
+        limit = self._api.pinned_files
+        if not limit.is_half_used:
+            return True
+        if self._bytes_read:
+            self._min_bytes = 0
+        elif limit.used < limit.maximum:
+            return True
+        limit.hit_count += 1
+        return False
 
     def _handle_error(
         self, params: PartitionParams, partition: Partition | None, failure: Exception

@@ -4,7 +4,8 @@ Sessions are held in memory and are independent of connections. After a restart,
 and send a full fetch.
 
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
-been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless.
+been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless. The same
+happens if the sessions have too many partitions in total, or if a session names many partitions that do not exist.
 
 A request reads only the *active* partitions of its session. A partition becomes *idle* once the client has all of its
 records and offsets, and active again when the partition changes or a request names it. The cost of a request therefore
@@ -13,6 +14,7 @@ does not depend on the number of idle partitions.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Hashable
 from typing import Final
 
@@ -22,12 +24,16 @@ from odradek.broker.runtime.instruments import TopicStats
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
 from odradek.storage.env.clock import Rng
+from odradek.storage.limits import ResourceLimit
 
 NO_SESSION_ID: Final = 0
 INITIAL_EPOCH: Final = 0
 FINAL_EPOCH: Final = -1
 MAX_EPOCH: Final = 2**31 - 1
 EVICTABLE_AFTER_IDLE_MS: Final = 120_000
+MAX_UNKNOWN_PARTITIONS: Final = 1_000
+"""A session may have this many more partitions than the broker."""
+MAX_TOPIC_NAME_LENGTH: Final = 249
 
 
 class CachedPartition:
@@ -85,6 +91,7 @@ class FetchSession:
         "active",
         "epoch",
         "fetch",
+        "has_invalid_topic",
         "id",
         "is_cached",
         "last_used_ms",
@@ -98,6 +105,7 @@ class FetchSession:
         self.epoch = 1  # expected in the next request
         self.uses_topic_ids = uses_topic_ids
         self.is_cached = False
+        self.has_invalid_topic = False
         self.last_used_ms = 0.0
         self.topics: dict[TopicKey, dict[int, CachedPartition]] = {}
         self.size = 0  # the number of partitions
@@ -121,6 +129,7 @@ class FetchSession:
         for params in request.partitions:
             if params.topic is not topic:
                 topic = params.topic
+                self.has_invalid_topic |= len(params.topic) > MAX_TOPIC_NAME_LENGTH
                 partitions = self.topics.setdefault(params.topic, {})
             cached = partitions.get(params.index)
             if cached is None:
@@ -198,9 +207,20 @@ class FetchSessionCache:
         max_sessions: Maximum number of sessions.
         new_session_id: Returns a random session id. It is called again if the id is 0 or already in use.
         now_ms: Clock in milliseconds, used for idle eviction.
+        limit: Limit on the partitions of all sessions.
+        count_partitions: Returns the number of partitions on this broker.
     """
 
-    def __init__(self, max_sessions: int, new_session_id: Callable[[], int], now_ms: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        max_sessions: int,
+        new_session_id: Callable[[], int],
+        now_ms: Callable[[], float],
+        limit: ResourceLimit | None = None,
+        count_partitions: Callable[[], int] = lambda: sys.maxsize,
+    ) -> None:
+        self._limit = limit or ResourceLimit()
+        self._count_partitions = count_partitions
         self._max_sessions = max_sessions
         self._new_session_id = new_session_id
         self._now_ms = now_ms
@@ -213,7 +233,7 @@ class FetchSessionCache:
     @property
     def partition_count(self) -> int:
         """Total number of cached partitions across all sessions."""
-        return sum(session.size for session in self._sessions.values())
+        return self._limit.used
 
     def resolve(self, request: FetchParams) -> FetchSession | ErrorCode:
         """Apply a request to its session.
@@ -237,7 +257,13 @@ class FetchSessionCache:
             return ErrorCode.INVALID_FETCH_SESSION_EPOCH
         if session.uses_topic_ids != request.uses_topic_ids:
             return ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
+        previous_size = session.size
         session.update(request)
+        self._limit.used += session.size - previous_size
+        if (session.size > previous_size or session.has_invalid_topic) and not self._make_space(session, 0):
+            self._remove(session)
+            self.evicted_count += 1
+            return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
         session.epoch = session.epoch + 1 if session.epoch < MAX_EPOCH else 1
         session.last_used_ms = self._now_ms()
         self._sessions[session.id] = self._sessions.pop(session.id)
@@ -248,14 +274,31 @@ class FetchSessionCache:
 
     def try_add(self, session: FetchSession) -> None:
         """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
+        if not self._make_space(session, session.size):
+            return
         if len(self._sessions) < self._max_sessions or self._try_evict(session.size):
+            self._limit.used += session.size
             while session.id == NO_SESSION_ID or session.id in self._sessions:
                 session.id = self._new_session_id()
             session.is_cached = True
             session.last_used_ms = self._now_ms()
             self._sessions[session.id] = session
 
+    def _make_space(self, session: FetchSession, added_count: int) -> bool:
+        """Return whether a session is within the partition limits, after evicting idle sessions if necessary."""
+        if session.has_invalid_topic or session.size > self._count_partitions() + MAX_UNKNOWN_PARTITIONS:
+            return False
+        while self._limit.used + added_count > self._limit.maximum:
+            oldest = next(iter(self._sessions.values()), session)
+            if oldest is session or self._now_ms() - oldest.last_used_ms <= EVICTABLE_AFTER_IDLE_MS:
+                self._limit.hit_count += 1
+                return False
+            self._remove(oldest)
+            self.evicted_count += 1
+        return True
+
     def _remove(self, session: FetchSession) -> None:
+        self._limit.used -= session.size
         del self._sessions[session.id]
         session.is_cached = False
         session.close_if_unused()

@@ -489,7 +489,7 @@ class LogCleaner:
         self.stats.failed_pass_count += 1
         await self._remove_output(cleaning_pass)
         kind = failure.kind if isinstance(failure, CleaningFailed) else CleanFailureKind.TRANSIENT
-        if isinstance(failure, StorageFailure):
+        if isinstance(failure, StorageFailure) and not failure.is_transient:
             self._partitions.handle_storage_failure(failure)
         elif kind is CleanFailureKind.DISK:
             self._partitions.handle_storage_failure(

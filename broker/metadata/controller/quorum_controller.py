@@ -63,6 +63,7 @@ from odradek.broker.metadata.snapshot import (
     broker_record,
     snapshot_deletion_reason,
 )
+from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.stored.cluster import AbortTransactionRecord
@@ -442,10 +443,12 @@ class Controller:
         return commit_future
 
     def _append_and_replay(self, records: Sequence[object]) -> MetadataDelta:
-        """Append records as one batch and replay them on the pending image. A write error is fatal."""
+        """Append records as one batch and replay them on the pending image. A disk failure is fatal."""
         try:
             base_offset = self._log.append(records)
         except StorageError as failure:
+            if isinstance(failure, StorageFailure) and failure.is_transient:
+                raise ControllerClosed(f"the controller is temporarily unavailable: {failure}") from failure
             self._fail(failure)
             self._tasks.report_failure("append", failure)
             raise ControllerClosed(f"the controller stopped: {failure}") from failure
@@ -487,7 +490,7 @@ class Controller:
     async def _commit(self) -> int:
         """Flush all appended records and return the committed end offset."""
         end_offset = self._log.end_offset
-        plan = self._log.plan_flush()
+        plan = await retry_transient(self._log.plan_flush)
         if plan is not None:
             try:
                 await self._run_in_executor(plan.run)
@@ -537,7 +540,7 @@ class Controller:
             # start offset, from which the image cannot be rebuilt.
             await self._run_in_executor(partial(log.delete_snapshot, snapshot_id))
             log.advance_log_start(snapshots[0].id)
-            while (deletion := log.delete_old_segments()) is not None:
+            while (deletion := await retry_transient(log.delete_old_segments)) is not None:
                 await self._run_in_executor(deletion.rename)
                 log.on_segments_renamed(deletion)
         self._retention_task = None

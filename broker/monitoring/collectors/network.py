@@ -37,6 +37,7 @@ from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.manager import QuotaSensor
 from odradek.broker.runtime.instruments import BrokerStats, Histogram, RequestStats, ScrapeStats
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
@@ -52,6 +53,7 @@ API_KEYS_BY_PURGATORY = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "Dele
 def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
     """Yield the sources for connection, scrape, fetch session, quota and client telemetry metrics."""
     yield from _connection_sources(components.socket_server)
+    yield from _limit_sources(components.stats.limits)
     yield from _scrape_sources(components.stats.scrapes)
     yield from _fetch_session_sources(components.fetch_sessions)
     yield from _quota_sources(components.client_quotas, components.connection_quotas)
@@ -76,6 +78,13 @@ def _connection_sources(socket_server: SocketServer) -> Iterator[AnySource]:
     yield TableSource(
         (custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffer_usage_rows
     )
+
+
+def _limit_sources(limits: ResourceLimits) -> Iterator[MetricSource]:
+    measured = [limit for limit in limits if limit is not limits.descriptors]
+    yield MetricSource(custom.LIMIT_USED, lambda: (((limit.name,), limit.used) for limit in measured))
+    yield MetricSource(custom.LIMIT_MAX, lambda: (((limit.name,), limit.maximum) for limit in measured))
+    yield MetricSource(custom.LIMIT_HITS, lambda: (((limit.name,), limit.hit_count) for limit in limits))
 
 
 def _scrape_sources(stats: ScrapeStats) -> Iterator[AnySource]:

@@ -27,6 +27,8 @@ from odradek.broker.monitoring.metrics.sources import (
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 
+MAX_LABEL_LENGTH = 256
+"""Longer values, such as ids chosen by clients, are truncated. A hash keeps their series distinct."""
 LINES_PER_CHUNK = 64
 """Rendering this many lines takes about 0.1 ms."""
 
@@ -78,7 +80,12 @@ class _EscapeCache(dict[str, str]):
     """Caches escaped label values, most of which repeat."""
 
     def __missing__(self, value: str) -> str:
-        escaped = self[value] = value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
+        text = value
+        if len(value) > MAX_LABEL_LENGTH:
+            from hashlib import sha256  # imported lazily: it loads OpenSSL
+
+            text = f"{value[:MAX_LABEL_LENGTH]}...{sha256(value.encode(errors='replace')).hexdigest()[:16]}"
+        escaped = self[value] = text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
         return escaped
 
 

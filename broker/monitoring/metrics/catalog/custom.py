@@ -359,6 +359,16 @@ UNSENT_BYTES = _metric(
     MetricType.GAUGE,
     "Response bytes not yet written to sockets, including record data to be sent directly from segment files",
 )
+LIMIT_USED = _metric(
+    "odradek_limit_used", MetricType.GAUGE, "Usage of a broker-wide limit, in the unit of that limit", ("limit",)
+)
+LIMIT_MAX = _metric("odradek_limit_max", MetricType.GAUGE, "Value of a broker-wide limit", ("limit",))
+LIMIT_HITS = _metric(
+    "odradek_limit_hits",
+    MetricType.COUNTER,
+    "Operations rejected or delayed, and connections closed, by a broker-wide limit",
+    ("limit",),
+)
 BUILD_INFO = _metric(
     "odradek_build_info",
     MetricType.GAUGE,

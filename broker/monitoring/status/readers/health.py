@@ -47,6 +47,8 @@ def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
     yield from _check_cleaner(components)
     yield from _check_scheduled_delivery(components)
     yield from _check_performance(components)
+    for limit in components.stats.limits.recently_hit(components.clock.monotonic_ns() / 1e6):
+        yield HealthIssue(HealthLevel.WARNING, f"Clients were recently delayed or rejected by the limit {limit}.")
 
 
 def _check_log_dirs(components: MonitoredComponents) -> Iterator[HealthIssue]:

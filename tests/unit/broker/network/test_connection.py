@@ -16,12 +16,12 @@ import pytest
 
 from odradek.broker.network.connection import (
     LARGE_FRAME_THRESHOLD_BYTES,
-    POOLED_BUFFER_BYTES,
     CloseConnection,
     Connection,
     ConnectionResources,
     PendingRequest,
 )
+from odradek.broker.network.memory import POOLED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
@@ -409,7 +409,7 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
         sending = asyncio.ensure_future(peer.send(sent + frame(b"next")))
         assert await peer.receive(len(sent) + 8) == sent + frame(b"next")
         await sending
-    assert [len(spare) for spare in peer.shared.buffer_pool] == [POOLED_BUFFER_BYTES]
+    assert [len(spare) for spare in peer.shared.request_memory.buffer_pool] == [POOLED_BUFFER_BYTES]
 
 
 @pytest.mark.parametrize("size", range(LARGE_FRAME_THRESHOLD_BYTES - 6, LARGE_FRAME_THRESHOLD_BYTES + 2))

@@ -111,7 +111,7 @@ async def test_random_schedule(rng: random.Random, round_number: int, caplog: py
                     peer.read(rng.choice(chunk_sizes))
             while dispatcher.completions and rng.random() < completion_rate:
                 dispatcher.completions.pop(rng.randrange(len(dispatcher.completions)))()
-            for free_buffer in (resources.shared_buffer, *resources.buffer_pool):
+            for free_buffer in (resources.shared_buffer, *resources.request_memory.buffer_pool):
                 free_buffer[:8] = b"poisoned"
             advance_loop_time(0.001)
             await asyncio.sleep(0)

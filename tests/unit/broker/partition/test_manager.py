@@ -16,7 +16,6 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
-from odradek.broker.partition.manager import MAX_INLINE_LOG_CREATIONS
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -326,33 +325,33 @@ def new_topic(name: str, partitions: int) -> tuple[MetadataDelta, MetadataImage]
 
 
 def test_many_logs_can_be_created_in_a_thread_before_they_are_published(hosted: PartitionHost) -> None:
-    delta, image = new_topic("many", MAX_INLINE_LOG_CREATIONS + 1)
+    delta, image = new_topic("many", 5)
     create = hosted.manager.plan_log_creation(delta, image)
     assert create is not None
     create()
     created = dict(hosted.logs.logs)
-    assert len(created) == MAX_INLINE_LOG_CREATIONS + 1
+    assert len(created) == 5
     assert hosted.manager.find(("many", 0)) is None
     hosted.manager.on_metadata_update(delta, image)
     assert {partition.tp: partition.log for partition in hosted.manager} == created
     assert hosted.manager.plan_log_creation(delta, image) is None
 
 
-def test_few_logs_are_created_inline(hosted: PartitionHost) -> None:
-    delta, image = new_topic("few", MAX_INLINE_LOG_CREATIONS)
-    assert hosted.manager.plan_log_creation(delta, image) is None
+def test_even_one_log_is_created_in_an_executor(hosted: PartitionHost) -> None:
+    delta, image = new_topic("few", 1)
+    assert hosted.manager.plan_log_creation(delta, image) is not None
     hosted.manager.on_metadata_update(delta, image)
-    assert len(hosted.manager) == MAX_INLINE_LOG_CREATIONS
+    assert hosted.manager.plan_log_creation(delta, image) is None
 
 
 def test_failed_log_creation_is_reported_on_publish(hosted: PartitionHost) -> None:
     hosted.manager.handle_storage_failure(StorageFailure("I/O error", hosted.logs.dirs[0].path))
-    delta, image = new_topic("many", MAX_INLINE_LOG_CREATIONS + 1)
+    delta, image = new_topic("many", 5)
     create = hosted.manager.plan_log_creation(delta, image)
     assert create is not None
     create()
     hosted.manager.on_metadata_update(delta, image)
-    assert (len(hosted.manager), hosted.manager.offline_count) == (0, MAX_INLINE_LOG_CREATIONS + 1)
+    assert (len(hosted.manager), hosted.manager.offline_count) == (0, 5)
 
 
 def test_unusable_log_config_takes_only_that_topic_offline(hosted: PartitionHost) -> None:

@@ -73,7 +73,7 @@ async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disc
         await asyncio.sleep(0)
     if disconnects:
         peer.connection.close()
-    for buffer in (server.resources.shared_buffer, *server.resources.buffer_pool):
+    for buffer in (server.resources.shared_buffer, *server.resources.request_memory.buffer_pool):
         buffer[:] = bytes(len(buffer))
     await other.exchange()
     assert len(other.results) == count

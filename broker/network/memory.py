@@ -1,0 +1,176 @@
+"""Broker-wide limits on the memory of requests and responses (docs/design/adr/0022-resource-limits.md).
+
+`queued.max.request.bytes` has three independent shares, so that one kind of request cannot block another:
+
+- A quarter is for the connections' receive buffers. When it is used up, connections read only a little at a time.
+- A quarter is for large frames of up to POOLED_BUFFER_BYTES, which include the requests of ordinary producers.
+- Half is for frames above that size.
+
+A large frame reserves its whole size, and is not read while it waits for the reservation. It never needs a second one,
+so partly received frames cannot deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+from collections import OrderedDict
+from contextlib import suppress
+from typing import Final, Protocol
+
+from odradek.storage.limits import ResourceLimit
+
+POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
+MAX_POOLED_BUFFERS: Final = 3
+"""Number of large frame buffers kept for reuse. Faulting in new pages takes longer than receiving a frame."""
+MAX_UNTRIMMED_BUFFERS: Final = 8
+"""Number of buffers in use that may hold more memory than their frames have reserved."""
+
+
+class MemoryUser(Protocol):
+    """The connection interface that the limits need."""
+
+    def on_frame_reserved(self, size: int) -> None:
+        """Continue with the frame that was waiting for memory."""
+
+    def close(self) -> None:
+        """Close the connection, which releases its memory."""
+
+
+class _Share:
+    """The reservations for one range of frame sizes, granted in arrival order."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.used_bytes = 0
+        self.holders: dict[MemoryUser, int] = {}
+        self.waiters: OrderedDict[MemoryUser, int] = OrderedDict()
+
+    def fits(self, size: int) -> bool:
+        """Return whether `size` bytes are available. A frame that exceeds the whole share is admitted alone."""
+        return not self.holders or self.used_bytes + size <= self.max_bytes
+
+
+class RequestMemory:
+    """Accounts for received bytes and provides the buffers of large frames.
+
+    Args:
+        limit: `queued.max.request.bytes`.
+
+    Attributes:
+        is_buffering_restricted: Whether the receive buffers have used up their share.
+    """
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self._limit = limit
+        self._max_buffered_bytes = limit.maximum // 4
+        self._buffered_bytes = 0
+        self.is_buffering_restricted = False
+        self._ordinary = _Share(limit.maximum // 4)
+        self._oversized = _Share(limit.maximum // 2)
+        self._shares = [self._ordinary, self._oversized]
+        self.buffer_pool: list[mmap.mmap] = []
+        self._is_pool_idle = True
+
+    def add_buffered(self, delta_bytes: int) -> None:
+        """Record a change in the size of a receive buffer."""
+        self._buffered_bytes += delta_bytes
+        self._limit.used += delta_bytes
+        self.is_buffering_restricted = self._buffered_bytes > self._max_buffered_bytes
+
+    def try_reserve(self, user: MemoryUser, size: int, is_buffer_full: bool) -> bool:
+        """Reserve memory for a frame. If that fails and the receive buffer is full, queue the connection.
+
+        Only half of a share is available before the buffer is full, so that size prefixes alone cannot exhaust it.
+        """
+        share = self._ordinary if size <= POOLED_BUFFER_BYTES else self._oversized
+        fits = share.fits(size) if is_buffer_full else share.used_bytes + size <= share.max_bytes // 2
+        if fits and not share.waiters:
+            self._reserve(share, user, size)
+            return True
+        if is_buffer_full:
+            share.waiters[user] = size
+            self._limit.hit_count += 1
+        return False
+
+    def _reserve(self, share: _Share, user: MemoryUser, size: int) -> None:
+        share.holders[user] = size
+        share.used_bytes += size
+        self._limit.used += size
+
+    def release(self, user: MemoryUser) -> None:
+        """Release a connection's reservation, or remove it from the queue."""
+        for share in self._shares:
+            size = share.holders.pop(user, 0)
+            share.used_bytes -= size
+            self._limit.used -= size
+            if share.waiters and (size or share.waiters.pop(user, 0)):
+                asyncio.get_running_loop().call_soon(self._grant, share)
+
+    def _grant(self, share: _Share) -> None:
+        while share.waiters and share.fits(next(iter(share.waiters.values()))):
+            user, size = share.waiters.popitem(last=False)
+            self._reserve(share, user, size)
+            user.on_frame_reserved(size)
+
+    def is_blocking_others(self, user: MemoryUser) -> bool:
+        """Return whether other connections wait for the share in which `user` has a reservation."""
+        return any(user in share.holders and bool(share.waiters) for share in self._shares)
+
+    def try_demote(self, user: MemoryUser) -> bool:
+        """Move a long-lived reservation out of the share that ordinary producers need."""
+        size = self._ordinary.holders.get(user, 0)
+        if not size or not self._oversized.fits(size):
+            return False
+        self.release(user)
+        self._reserve(self._oversized, user, size)
+        return True
+
+    def acquire_buffer(self, size: int) -> mmap.mmap:
+        """Return a buffer of at least `size` bytes, or raise OSError. It uses memory only as data arrives."""
+        if size > POOLED_BUFFER_BYTES:
+            return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+        self._is_pool_idle = False
+        pool = self.buffer_pool
+        buffer = pool.pop() if pool else mmap.mmap(-1, POOLED_BUFFER_BYTES, flags=mmap.MAP_PRIVATE)
+        end = size + -size % mmap.PAGESIZE
+        if len(self._ordinary.holders) + len(self._oversized.holders) > MAX_UNTRIMMED_BUFFERS and end < len(buffer):
+            buffer.madvise(mmap.MADV_DONTNEED, end)
+            with suppress(KeyError, OSError):  # only Linux has huge pages, which round the usage up to 2 MiB
+                buffer.madvise(vars(mmap)["MADV_NOHUGEPAGE"])
+        return buffer
+
+    def release_buffer(self, buffer: mmap.mmap) -> None:
+        """Offer a buffer for reuse. No handler may be using it."""
+        if len(buffer) == POOLED_BUFFER_BYTES and len(self.buffer_pool) < MAX_POOLED_BUFFERS:
+            self.buffer_pool.append(buffer)
+
+    def release_idle_pool(self) -> None:
+        """Unmap the pooled buffers if none was needed since the previous call."""
+        if self._is_pool_idle:
+            self.buffer_pool.clear()
+        self._is_pool_idle = True
+
+
+class ResponseMemory:
+    """Accounts for responses that their sockets could not accept immediately.
+
+    The size of a response is known only once it is in memory, so the limit is enforced by closing connections.
+
+    Args:
+        limit: `odradek.queued.max.response.bytes`.
+    """
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self._limit = limit
+        self._sizes: dict[MemoryUser, int] = {}  # least recently updated first
+
+    def update(self, user: MemoryUser, size: int) -> None:
+        """Record a connection's usage. Above the limit, close the others that have made no progress for longest."""
+        limit, sizes = self._limit, self._sizes
+        limit.used += size - sizes.pop(user, 0)
+        if size:
+            while limit.used > limit.maximum and sizes:
+                limit.hit_count += 1
+                next(iter(sizes)).close()
+            sizes[user] = size
