@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.conftest import address
 from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually
+from tests.support.raw_client import RawClient
 from tests.support.transactional_producer import (
     RawProducer,
     fetch_markers,
@@ -78,12 +78,13 @@ def test_kill_during_end_txn_leaves_consistent_outcome(
         successor = RawProducer(new_client, producer.transactional_id).init()
         assert successor.producer_id == producer.producer_id
         assert successor.epoch > producer.epoch
-        eventually(
-            lambda: all(stable_offset(new_client, topic, partition) == 2 for partition in PARTITIONS),
-            what="markers on all partitions",
-        )
+        for partition in PARTITIONS:
+            wait_for_markers(new_client, topic, partition)
         outcomes = [
             [marker.is_commit for marker in fetch_markers(new_client, topic, partition)] for partition in PARTITIONS
         ]
-        assert outcomes in ([[True]] * 3, [[False]] * 3)
-        assert values(new_client, topic) == ([[b"a"]] * 3 if outcomes[0][0] else [[]] * 3)
+        is_committed = outcomes[0][0]
+        # A coordinator that was killed before it recorded the completion writes the commit markers again.
+        expected = ([True], [True, True]) if is_committed else ([False],)
+        assert all(outcome in expected for outcome in outcomes), outcomes
+        assert values(new_client, topic) == ([[b"a"]] * 3 if is_committed else [[]] * 3)
