@@ -21,7 +21,7 @@ import os.path
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -355,6 +355,10 @@ class WritebackScheduler:
     That amount of data is called a window. At most two writebacks per partition are in flight. If another window of
     data is appended before either finishes, appends are paused until one does. This bounds the dirty data that a later
     flush or eviction has to write.
+
+    While the disk keeps up, a log directory runs one writeback at a time. Concurrent ones compete with the event loop
+    for the CPU and for the lock of a file's last page, which delays all clients. A partition's second writeback means
+    that the disk is falling behind, so it starts immediately, for throughput.
     """
 
     def __init__(self, runner: IoPlanRunner, monotonic_ns: Callable[[], int], on_synced: Callable[[], None]) -> None:
@@ -362,6 +366,7 @@ class WritebackScheduler:
         self._monotonic_ns = monotonic_ns
         self._on_synced = on_synced
         self._tasks = TaskOwner("write-back")
+        self._locks_by_dir: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._outstanding_counts: dict[Partition, int] = {}
         self._paused_since_ns: dict[Partition, int] = {}  # partitions whose appends are paused
         self.latency_seconds = Histogram()
@@ -398,12 +403,15 @@ class WritebackScheduler:
             partition.fail_log_dir(failure)
             return
         if plan is not None:
+            is_behind = partition in self._outstanding_counts
             self._outstanding_counts[partition] = self._outstanding_counts.get(partition, 0) + 1
-            self._tasks.spawn(str(partition.tp), self._run(partition, log, plan))
+            self._tasks.spawn(str(partition.tp), self._run(partition, log, plan, is_behind=is_behind))
 
-    async def _run(self, partition: Partition, log: PartitionLog, plan: WritebackPlan) -> None:
+    async def _run(self, partition: Partition, log: PartitionLog, plan: WritebackPlan, *, is_behind: bool) -> None:
         try:
-            if await self._runner.run(partition, log, plan, self.latency_seconds):
+            async with nullcontext() if is_behind else self._locks_by_dir[os.path.dirname(log.path)]:
+                is_synced = await self._runner.run(partition, log, plan, self.latency_seconds)
+            if is_synced:
                 log.durability.on_writeback_completed(plan)
                 self._on_synced()
             else:

@@ -7,6 +7,7 @@ each disk operation blocks until the test calls `release` (one operation) or `op
 from __future__ import annotations
 
 import asyncio
+import os.path
 
 import pytest
 
@@ -67,6 +68,21 @@ async def test_paused_appends_resume_one_at_a_time(gated: GatedProduceHarness) -
     assert partition.log.log_end_offset == 4
     gated.executors.open()
     assert [await task for task in queued] == [[(0, offset)] for offset in range(3, 13)]
+
+
+async def test_directory_runs_one_writeback_at_a_time_until_a_partition_falls_behind(
+    gated: GatedProduceHarness,
+) -> None:
+    log_dirs = set()
+    for topic in "stuv":
+        partition = gated.host.create(topic, config=LogConfig(writeback_window_bytes=BATCH_BYTES))
+        log_dirs.add(os.path.dirname(partition.log.path))
+        await gated.send(topic)
+    await run_event_loop()
+    assert len(gated.executors.waiting) == len(log_dirs) < gated.disk.writeback_scheduler.running_count
+    await gated.send("v")
+    await run_event_loop()
+    assert len(gated.executors.waiting) == len(log_dirs) + 1
 
 
 async def test_other_partitions_do_not_wait(gated: GatedProduceHarness) -> None:
