@@ -50,6 +50,7 @@ class Traffic:
     is_transactional: bool = False
     is_flushed: bool = False
     is_replay: bool = False
+    duration_s: float = MEASURE_S
 
     @property
     def title(self) -> str:
@@ -63,6 +64,7 @@ class Traffic:
             self.groups and f"{self.groups} tailing group{'s' * (self.groups > 1)}",
             self.is_transactional and "transactions",
             self.is_flushed and "flush.messages=1",
+            self.duration_s != MEASURE_S and f"{self.duration_s:.0f} s runs",
         )
         return ", ".join(filter(None, parts))
 
@@ -78,6 +80,7 @@ WORKLOADS = {
     "franz-transactions": Traffic(FRANZ_GO, is_transactional=True),
     "franz-flush": Traffic(FRANZ_GO, 1, is_flushed=True),
     "franz-tail": Traffic(FRANZ_GO, groups=3),
+    "franz-sustained": Traffic(FRANZ_GO, codec="snappy", headers=3, groups=1, duration_s=30.0),
     "franz-500p": Traffic(FRANZ_GO, 500),
     "franz-500p-lz4-headers": Traffic(FRANZ_GO, 500, "lz4", 3),
     "rdkafka-12p": Traffic(LIBRDKAFKA),
@@ -134,7 +137,7 @@ def run(session: Session, name: str) -> None:
         _record(session, name, dataclasses.replace(traffic, is_replay=False))
         session.wait_until_idle()
     with _topic(session, name, traffic) as topic:
-        _measure(session, name, traffic, topic, MEASURE_S * session.scale)
+        _measure(session, name, traffic, topic, traffic.duration_s * session.scale)
 
 
 @contextlib.contextmanager
