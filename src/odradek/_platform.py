@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 import resource
 import struct
@@ -258,6 +259,17 @@ def evict_pages(fd: int, position: int, size: int) -> None:
     """
     if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
         os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
+
+
+def use_huge_pages(mapping: mmap.mmap) -> None:
+    """Ask the kernel to back memory with transparent huge pages. Does nothing if they are unavailable.
+
+    Args:
+        mapping: An anonymous memory mapping.
+    """
+    if sys.platform == "linux" and hasattr(mmap, "MADV_HUGEPAGE"):
+        with suppress(OSError):
+            mapping.madvise(mmap.MADV_HUGEPAGE)
 
 
 # --- preallocation and direct I/O ---

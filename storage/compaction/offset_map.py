@@ -15,9 +15,9 @@ looking up their keys, and a batch that has no other records without decompressi
 from __future__ import annotations
 
 import mmap
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from odradek._platform import use_huge_pages
 from odradek.protocol.records.view import read_int32, read_int64
 
 if TYPE_CHECKING:
@@ -50,8 +50,7 @@ class OffsetMap:
         self.slot_count = memory_bytes // SLOT_BYTES
         assert self.slot_count > 0, memory_bytes
         self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES, mmap.MAP_PRIVATE)
-        with suppress(KeyError, OSError):  # only Linux has huge pages, which avoid a TLB miss per lookup
-            self._table.madvise(vars(mmap)["MADV_HUGEPAGE"])
+        use_huge_pages(self._table)  # avoids a TLB miss per lookup
         self._words = memoryview(self._table).cast("q")
         self._dict: dict[bytes, int] = {}
         self._free_dict_bytes = dict_bytes  # the table is in use unless this is positive
