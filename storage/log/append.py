@@ -284,7 +284,6 @@ class LogAppender:
         *,
         leader_epoch: int,
         origin: AppendOrigin,
-        request_version: int,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Atomically append one batch as the leader, without flushing. See `PartitionLog.append`."""
@@ -294,7 +293,7 @@ class LogAppender:
         config = state.config
         if validated is None:
             now_ms = state.clock.now_ms()
-            validated = validate(records, config=config, now_ms=now_ms, origin=origin, request_version=request_version)
+            validated = validate(records, config=config, now_ms=now_ms, origin=origin)
         header, rewritten = validated.header, validated.buffer
         batch = records if rewritten is None else rewritten
         size = len(batch)

@@ -42,7 +42,7 @@ from odradek.storage.log.timestamp_search import (
 )
 from odradek.storage.log.transactions import LogTransactions
 from odradek.storage.log.truncation import advance_log_start, truncate_fully, truncate_to
-from odradek.storage.log.validator import UNRESTRICTED_PRODUCE_VERSION, ValidatedBatch
+from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.local_log import LogOffsets
@@ -298,7 +298,6 @@ class PartitionLog:
         *,
         leader_epoch: int,
         origin: AppendOrigin = AppendOrigin.CLIENT,
-        request_version: int = UNRESTRICTED_PRODUCE_VERSION,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Append records atomically. On error the log is unchanged.
@@ -309,7 +308,6 @@ class PartitionLog:
             records: One batch, or several for RAFT and REPLICATION. A writable buffer is modified in place.
             leader_epoch: Epoch to write into the batches. Ignored for REPLICATION.
             origin: Source of the records, which determines validation.
-            request_version: Produce request version, which limits the allowed codecs.
             validated: Result of an earlier `validate` of these records, or None to validate here.
 
         Returns:
@@ -323,9 +321,7 @@ class PartitionLog:
         """
         if origin is _REPLICATION or (origin is _RAFT and _first_batch_size(records) != len(records)):
             return self._appender.append_batches(records, leader_epoch=leader_epoch, origin=origin)
-        return self._appender.append(
-            records, leader_epoch=leader_epoch, origin=origin, request_version=request_version, validated=validated
-        )
+        return self._appender.append(records, leader_epoch=leader_epoch, origin=origin, validated=validated)
 
     def advance_high_watermark(self, offset: int) -> bool:
         """Advance the high watermark, at most to the first offset whose direct I/O write is still pending.

@@ -8,7 +8,7 @@ Source: Kafka's ProducerStateManager, ProducerAppendInfo, ProducerStateEntry; KI
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
@@ -39,20 +39,34 @@ logger: Final = logging.getLogger(__name__)
 DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
-_new_tuple: Final = tuple.__new__
 _CLIENT: Final = AppendOrigin.CLIENT
 _COORDINATOR: Final = AppendOrigin.COORDINATOR
 _REPLICATION: Final = AppendOrigin.REPLICATION
 
 
-class BatchMetadata(NamedTuple):
-    """The fields of an appended batch that duplicate detection needs."""
+@final
+class BatchMetadata:
+    """The fields of an appended batch that duplicate detection needs.
 
-    first_sequence: int
-    last_sequence: int
-    last_offset: int
-    offset_delta: int
-    timestamp: int
+    Unlike a tuple, a compiled class stores its integers inline, which matters with thousands of partitions.
+    """
+
+    __slots__ = ("first_sequence", "last_offset", "last_sequence", "offset_delta", "timestamp")
+
+    def __init__(
+        self, first_sequence: int, last_sequence: int, last_offset: int, offset_delta: int, timestamp: int
+    ) -> None:
+        self.first_sequence = first_sequence
+        self.last_sequence = last_sequence
+        self.last_offset = last_offset
+        self.offset_delta = offset_delta
+        self.timestamp = timestamp
+
+    def __repr__(self) -> str:
+        return (
+            f"BatchMetadata(sequences={self.first_sequence}-{self.last_sequence}, "
+            f"offsets={self.first_offset}-{self.last_offset}, timestamp={self.timestamp})"
+        )
 
     @property
     def first_offset(self) -> int:
@@ -334,10 +348,7 @@ class ProducerStateManager:
         if len(entry.batches) == BATCHES_TO_RETAIN:
             del entry.batches[0]
         entry.batches.append(
-            _new_tuple(
-                BatchMetadata,
-                (first_sequence, last_sequence, base_offset + last_offset_delta, last_offset_delta, timestamp),
-            )
+            BatchMetadata(first_sequence, last_sequence, base_offset + last_offset_delta, last_offset_delta, timestamp)
         )
         entry.last_timestamp = timestamp
         if attributes & TRANSACTIONAL_BIT:

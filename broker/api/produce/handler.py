@@ -186,7 +186,7 @@ class ProduceApi:
             must_yield = progress.position > first_position and self._monotonic_ns() >= context.time_slice_end_ns
             if must_yield and (append.validation is not None or not _is_worth_offloading(append)):
                 return True
-            if append.validation is None and (must_yield or not _try_validate(append, version, now_ms, inline=True)):
+            if append.validation is None and (must_yield or not self._validate_inline(progress, now_ms)):
                 progress.wait = partial(self._validate_in_executor, appends[progress.position :], version)
                 break
             durability = append.partition.durability
@@ -197,6 +197,23 @@ class ProduceApi:
             self._append(progress.call, append, progress.pending, context)
             progress.position += 1
         return False
+
+    def _validate_inline(self, progress: _Progress, now_ms: int) -> bool:
+        """Validate the next batch and the small ones after it. Return False if the next batch needs an executor.
+
+        Alternating between validation and appending for each batch would evict both from the CPU's instruction cache.
+        """
+        appends, context = progress.appends, progress.context
+        position = progress.position
+        while _try_validate(appends[position], context.api_version, now_ms, inline=True):
+            position += 1
+            if (
+                position == len(appends)
+                or len(appends[position].records) >= MIN_OFFLOADED_BYTES
+                or self._monotonic_ns() >= context.time_slice_end_ns
+            ):
+                break
+        return position > progress.position
 
     def _run_time_slice(self, progress: _Progress) -> bool:
         progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS

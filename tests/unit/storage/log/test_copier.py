@@ -174,7 +174,7 @@ def test_copy_rebuilds_producer_and_transaction_state(open_log_pair):
 
     def producer_state(replica):
         return sorted(
-            (entry.producer_id, entry.producer_epoch, list(entry.batches), entry.current_txn_first_offset)
+            (entry.producer_id, entry.producer_epoch, repr(entry.batches), entry.current_txn_first_offset)
             for entry in replica.active_producers()
         )
 

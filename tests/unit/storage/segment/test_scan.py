@@ -75,7 +75,7 @@ def reference_scan(data: bytes):
 
 def summarize_producers(producers: ProducerStateManager):
     entries = producers.producers.values()
-    return encode_snapshot(entries), [list(entry.batches) for entry in entries], producers.first_unstable_offset
+    return encode_snapshot(entries), [repr(entry.batches) for entry in entries], producers.first_unstable_offset
 
 
 def run_scan(fs, directory, data: bytes):
