@@ -108,7 +108,8 @@ class Purgatory:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._woken: list[DelayedOperation] = []
+        self._woken: deque[DelayedOperation] = deque()
+        self._is_check_scheduled = False
         self._buckets: dict[int, set[DelayedOperation]] = {}  # operations by deadline tick
         self._tick_heap: list[int] = []  # heap of bucket keys; may contain stale entries
         self._timer: asyncio.TimerHandle | None = None
@@ -153,7 +154,8 @@ class Purgatory:
 
     def schedule_check(self, operation: DelayedOperation) -> None:
         """Queue an asynchronous completion check. Checks run in FIFO order."""
-        if not self._woken:
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
             self._loop.call_soon(self._check_woken)
         self._woken.append(operation)
 
@@ -165,12 +167,17 @@ class Purgatory:
 
     def _check_woken(self) -> None:
         """Check one batch of woken operations and defer the rest to the next event loop iteration."""
-        woken, self._woken = self._woken[:MAX_OPERATIONS_PER_ITERATION], self._woken[MAX_OPERATIONS_PER_ITERATION:]
-        if self._woken:
-            self._loop.call_soon(self._check_woken)
-        for operation in woken:
-            changed, operation.changed = operation.changed, set()
-            self._check_or_expire(operation, changed)
+        try:
+            for _ in range(min(len(self._woken), MAX_OPERATIONS_PER_ITERATION)):
+                operation = self._woken.popleft()
+                changed, operation.changed = operation.changed, set()
+                self._check_or_expire(operation, changed)
+                if operation.changed:  # it has used a whole time slice and woken itself to continue
+                    break
+        finally:
+            self._is_check_scheduled = bool(self._woken)
+            if self._woken:
+                self._loop.call_soon(self._check_woken)
 
     def _check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
         """Check an operation that is still tracked, or expire it if `changed` is None. An error fails it."""

@@ -119,6 +119,26 @@ async def test_operation_added_during_expiry_still_expires() -> None:
 
 
 @pytest.mark.pure  # compiled classes cannot be subclassed
+async def test_unfinished_operations_take_turns_one_per_iteration() -> None:
+    class LongOperation(RecordingOperation):
+        def try_complete(self, changed: set[object]) -> None:
+            super().try_complete(changed)
+            self.wake(None)
+
+    purgatory = Purgatory(asyncio.get_running_loop())
+    operations = [LongOperation(purgatory) for _ in range(2)]
+    for operation in operations:
+        purgatory.add(operation, 60_000)
+        operation.wake(None)
+    check_counts = []
+    for _ in range(3):
+        await asyncio.sleep(0)
+        check_counts.append([len(operation.checks) for operation in operations])
+    purgatory.expire_all()
+    assert check_counts == [[1, 0], [1, 1], [2, 1]]
+
+
+@pytest.mark.pure  # compiled classes cannot be subclassed
 async def test_mass_wakeup_is_spread_over_iterations() -> None:
     purgatory = Purgatory(asyncio.get_running_loop())
     operations = [RecordingOperation(purgatory) for _ in range(2 * MAX_OPERATIONS_PER_ITERATION + 1)]
