@@ -45,6 +45,7 @@ nav:
           - how-to/alerts.md
           - how-to/disk-failure.md
           - how-to/inspect-files.md
+          - how-to/recover-from-corruption.md
           - how-to/unblock-scheduled-partition.md
   - Reference:
       - reference/compatibility.md

@@ -43,9 +43,9 @@ def _format_checkpoint(entries: Iterable[str]) -> bytes:
     return "\n".join((VERSION, str(len(lines)), *lines, "")).encode("ascii")
 
 
-def _write_entries(fs: FileSystem, path: str, entries: Iterable[str]) -> None:
-    """Atomically replace a checkpoint file with the given entries."""
-    replace_file(fs, path, _format_checkpoint(entries))
+def format_offsets(offsets: Mapping[TopicPartition, int]) -> bytes:
+    """Return the contents of an offset checkpoint file with these `offsets`."""
+    return _format_checkpoint(f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items())
 
 
 def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
@@ -158,4 +158,4 @@ def write_offsets(fs: FileSystem, path: str, offsets: Mapping[TopicPartition, in
     Raises:
         OSError: The file could not be replaced.
     """
-    _write_entries(fs, path, (f"{tp.topic} {tp.partition} {offset}" for tp, offset in offsets.items()))
+    replace_file(fs, path, format_offsets(offsets))

@@ -103,6 +103,11 @@ def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
         raise CorruptCheckpoint(path, "is malformed") from error
 
 
+def format_partition_metadata(topic_id: bytes) -> bytes:
+    """Return the contents of a `partition.metadata` file with this `topic_id`."""
+    return f"version: 0\ntopic_id: {format_uuid(topic_id)}".encode("ascii")
+
+
 def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) -> None:
     """Atomically write `partition.metadata` without an fsync.
 
@@ -115,7 +120,7 @@ def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) ->
         topic_id: The 16-byte topic ID.
     """
     path = os.path.join(directory, PARTITION_METADATA)
-    fs.write_file(path + TMP_SUFFIX, f"version: 0\ntopic_id: {format_uuid(topic_id)}".encode("ascii"), sync=False)
+    fs.write_file(path + TMP_SUFFIX, format_partition_metadata(topic_id), sync=False)
     fs.rename(path + TMP_SUFFIX, path)
 
 

@@ -29,7 +29,13 @@ from odradek.storage.checkpoints.metadata_files import (
 from odradek.storage.env.clock import Rng
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DirLocked, StorageFailure
-from odradek.storage.segment.names import LOCK_FILE, META_PROPERTIES, RECOVERY_POINT_CHECKPOINT, WRITE_PROBE
+from odradek.storage.segment.names import (
+    LOCK_FILE,
+    META_PROPERTIES,
+    RECOVERY_POINT_CHECKPOINT,
+    REPAIR_IN_PROGRESS_FILE,
+    WRITE_PROBE,
+)
 from odradek.storage.types import TopicPartition
 
 DATA_LOGS = "data logs"
@@ -111,7 +117,7 @@ class LogDir:
         Raises:
             DirLocked: Another process holds the lock.
             StorageFailure: The directory is unusable.
-            CorruptCheckpoint: `meta.properties` is malformed.
+            CorruptCheckpoint: `meta.properties` is malformed, or a repair was interrupted.
         """
         probe_path = os.path.join(self.path, WRITE_PROBE)
         try:
@@ -120,6 +126,8 @@ class LogDir:
             self._lock = self._fs.lock(os.path.join(self.path, LOCK_FILE))
             self._handle = self._fs.open_dir(self.path)
             self.properties = read_meta_properties(self._fs, self.path)
+            if self._fs.exists(os.path.join(self.path, REPAIR_IN_PROGRESS_FILE)):
+                raise CorruptCheckpoint(self.path, "a repair was interrupted; run `odradek repair --execute` again")
             try:
                 self._fs.write_file(probe_path, b"writable")
             finally:

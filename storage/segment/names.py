@@ -30,6 +30,7 @@ SEGMENT_SUFFIXES = (LOG_SUFFIX, *INDEX_SUFFIXES)
 META_PROPERTIES = "meta.properties"
 QUORUM_STATE = "quorum-state"
 LOCK_FILE = ".lock"
+REPAIR_IN_PROGRESS_FILE = ".repair-in-progress"
 WRITE_PROBE = ".write-probe"
 CLEAN_SHUTDOWN_FILE = ".kafka_cleanshutdown"
 RECOVERY_POINT_CHECKPOINT = "recovery-point-offset-checkpoint"

@@ -12,9 +12,19 @@ import pytest
 
 from odradek.broker.tools.cli import main
 from tests.support.corruption import FAULTS, Fault, batch_positions, files, find_partition_dir
+from tests.support.damage import read_image, repair
 
 BIT_FLIP_COUNT = 80
 CORRUPTION_COUNT = 60
+UNREPAIRABLE_KINDS = (
+    "identity",
+    "duplicate-log",
+    "missing-log",
+    "segment-overlap",
+    "producer-sequence",
+    "producer-epoch",
+    "record-timestamps",
+)
 
 
 def verify(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> tuple[int, list[dict[str, Any]]]:
@@ -116,3 +126,17 @@ def test_unclean_shutdown_artifacts_are_not_reported_as_corruption(
     status, report = verify(capsys, *disks(copy))
     assert status == 0
     assert [(row["type"], row["kind"], row["path"]) for row in report[:-1]] == [("info", "batch-torn", str(torn))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS, ids=[fault.name for fault in FAULTS])
+def test_injected_fault_is_repaired_or_left_unchanged(fault: Fault, copy: Path) -> None:
+    fault.inject(copy)
+    damaged = read_image(copy)
+    status, changes = repair("--execute", *disks(copy))
+    if fault.kind in UNREPAIRABLE_KINDS or fault.name == "change_topic_id":
+        assert status != 0
+        assert read_image(copy) == damaged
+    else:
+        assert status == 0, changes
+        assert main(["verify", "--jobs", "1", *map(str, disks(copy))]) == 0

@@ -93,11 +93,11 @@ def read_committed(client: RawClient, topic: str, offset: int = 0, *, partition:
             assert offset >= result.last_stable_offset, (offset, result.last_stable_offset)
             return records
         aborted = [(row.first_offset, row.producer_id) for row in result.aborted_transactions or ()]
-        records += [record for record in _without_aborted(fetched, aborted) if record.offset >= offset]
+        records += [record for record in without_aborted(fetched, aborted) if record.offset >= offset]
         offset = fetched[-1].next_offset
 
 
-def _without_aborted(fetched: list[Batch], aborted: list[tuple[int, int]]) -> list[Record]:
+def without_aborted(fetched: list[Batch], aborted: list[tuple[int, int]]) -> list[Record]:
     pending, aborted_producer_ids, records = sorted(aborted), set(), []
     for batch in fetched:
         while pending and pending[0][0] <= batch.last_offset:

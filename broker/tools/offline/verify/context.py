@@ -80,3 +80,5 @@ class LogCheckResult(NamedTuple):
     batch_count: int = 0
     record_count: int = 0
     size_bytes: int = 0
+    may_have_gaps: bool = True
+    """Whether the log is configured for compaction or shows signs of it."""

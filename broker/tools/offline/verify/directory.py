@@ -30,6 +30,7 @@ from odradek.storage.segment.names import (
     LOG_SUFFIX,
     META_PROPERTIES,
     RECOVERY_POINT_CHECKPOINT,
+    REPAIR_IN_PROGRESS_FILE,
     STRAY_DIR_SUFFIX,
     parse_partition_dir,
 )
@@ -106,6 +107,8 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
                 logs.append(DiscoveredLog(parsed.tp, full_path, parsed.suffix))
         elif entry.name.endswith(TMP_SUFFIX):
             findings.add_info("leftover", full_path, "temporary file from an interrupted write")
+        elif entry.name == REPAIR_IN_PROGRESS_FILE:
+            findings.add_error("repair-interrupted", full_path, "run `odradek repair --execute` again")
         elif entry.name == _BOOTSTRAP_SNAPSHOT:
             _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))

@@ -60,6 +60,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "checkpoint-unknown": "omitted from the next checkpoint",
     # Directories. "identity" means that meta.properties is missing, corrupt or inconsistent.
     "identity": "the broker does not start",
+    "repair-interrupted": "the broker does not start",
     "duplicate-log": "the broker does not start, or stops using one of the copies",
     "missing-log": "an empty log is created",
     "stray-log": "marked as stray",

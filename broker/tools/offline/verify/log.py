@@ -20,7 +20,7 @@ from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.broker.tools.offline.verify.producers import ProducerStateChecker
 from odradek.broker.tools.offline.verify.records import RecordChecker
-from odradek.protocol.records.batch import MAGIC_V2, BatchHeader
+from odradek.protocol.records.batch import MAGIC_V2, NO_LEADER_EPOCH, BatchHeader
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.protocol.uuids import ZERO_UUID, format_uuid
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
@@ -64,7 +64,7 @@ class LeaderEpochChecker:
     def check_batch(self, path: str, position: int, header: BatchHeader) -> None:
         """Check the leader epoch of the next batch."""
         epoch = header.partition_leader_epoch
-        if epoch < 0:
+        if epoch == NO_LEADER_EPOCH:
             return
         is_recoverable = self._context.is_recoverable(header.base_offset)
         if not self._start_offsets:
@@ -173,7 +173,7 @@ class SegmentChecker:
         self._is_corrupt = False
         self._pending_batch: _PendingBatch | None = None
 
-    def run(self) -> None:
+    def run(self, *, is_active: bool) -> None:
         """Check the segment, raising OSError if it cannot be read."""
         state = self._state
         reader = BatchFileReader(state.fs, self._path)
@@ -183,6 +183,8 @@ class SegmentChecker:
             state.batch_count += 1
             if not self._check_batch(batch):
                 return  # recovery truncates the log here, so the rest is irrelevant
+        if is_active:
+            self._check_last_batch()
         self._process_pending_batch()
         if reader.end_position < reader.file_size:
             self._check_trailing_bytes(reader)
@@ -221,6 +223,17 @@ class SegmentChecker:
         self._pending_batch = _PendingBatch(batch.position, header, self._record_checker.marker, expected_offset)
         state.next_offset = header.next_offset
         return True
+
+    def _check_last_batch(self) -> None:
+        """Report a gap before the last batch if the batch would end at the recovery point without it."""
+        pending, recovery_point = self._pending_batch, self._state.context.recovery_point
+        if pending is None or self._is_corrupt or not self._state.may_have_gaps:
+            return
+        header = pending.header
+        if pending.expected_offset + header.last_offset_delta + 1 == recovery_point < header.next_offset:
+            description = f"expected offset {pending.expected_offset}, found {header.base_offset}"
+            self._state.next_offset = pending.expected_offset
+            self._report_invalid_offsets(pending.position, description)
 
     def _is_recoverable(self) -> bool:
         return self._state.context.is_recoverable(self._state.next_offset)
@@ -261,7 +274,8 @@ class SegmentChecker:
         """
         state = self._state
         expected_offset = state.next_offset
-        if header.record_count < header.last_offset_delta + 1:
+        is_repair_placeholder = header.record_count == 0 and header.max_timestamp < 0
+        if header.record_count < header.last_offset_delta + 1 and not is_repair_placeholder:
             state.may_have_gaps = True
         if header.base_offset > expected_offset and not state.is_corrupt:
             state.gaps.append(OffsetGap("batch-offsets", self._path, position, expected_offset, header.base_offset))
@@ -370,6 +384,7 @@ class LogChecker:
             state.batch_count,
             state.record_count,
             state.size_bytes,
+            state.may_have_gaps,
         )
 
     def _scan_directory(self) -> None:
@@ -427,7 +442,9 @@ class LogChecker:
         offset_index_checker, time_index_checker = (
             (None, None) if is_overlapping else self._create_index_checkers(base_offset, next_base_offset)
         )
-        SegmentChecker(state, path, base_offset, offset_index_checker, time_index_checker).run()
+        SegmentChecker(state, path, base_offset, offset_index_checker, time_index_checker).run(
+            is_active=next_base_offset is None
+        )
         txn_path = self._path(base_offset, TXN_INDEX_SUFFIX)
         data = self._fs.read_file(txn_path) if base_offset in self._offsets_by_extension[TXN_INDEX_SUFFIX] else None
         is_recoverable = self._context.will_repair_indexes(next_base_offset)

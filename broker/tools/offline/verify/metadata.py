@@ -154,6 +154,8 @@ class MetadataDirChecker:
             content = json.loads(self._fs.read_file(path))
             if not isinstance(content, dict) or not isinstance(content.get("leaderEpoch"), int):
                 self._findings.add_error("quorum-state", path, "leaderEpoch is missing")
+            elif not isinstance(content.get("leaderId"), int):
+                self._findings.add_error("quorum-state", path, "leaderId is missing")
         except FileNotFoundError:
             return
         except (ValueError, RecursionError) as error:

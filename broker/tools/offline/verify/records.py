@@ -17,7 +17,7 @@ from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader, TimestampType
 from odradek.protocol.records.control import ControlRecordType, EndTxnMarker, parse_control_type
-from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.errors import DecompressedTooLarge, RecordsError
 from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import Record, iter_uncompressed_records, read_uncompressed_records
 from odradek.protocol.records.scan import scan_records
@@ -37,11 +37,13 @@ class RecordChecker:
         # decoded record) pairs. A KRaft control record is represented by its ControlRecordType.
         self.marker: EndTxnMarker | None = None
         self.metadata_records: list[tuple[int, object]] = []
+        self.malformed_offsets: list[int] = []  # records of an internal topic that cannot be decoded
 
     def check(self, batch: FileBatch) -> int | None:
         """Check a batch with a valid CRC. Return its record count, or None if it is unreadable."""
         self.marker = None
         self.metadata_records = []
+        self.malformed_offsets = []
         if batch.data is None:
             self._findings.add_info("records", self._path, "batch is too large to check its records", batch.position)
             return batch.header.record_count
@@ -49,6 +51,9 @@ class RecordChecker:
             if batch.header.magic < MAGIC_V2:
                 return len(decode_legacy_records(bytes(batch.data)))
             return self._check_v2_batch(batch, batch.data)
+        except DecompressedTooLarge:
+            self._findings.add_info("records", self._path, "batch is too large to check its records", batch.position)
+            return batch.header.record_count
         except RecordsError as error:
             self._findings.add_error("records", self._path, str(error), batch.position)
         return None
@@ -109,6 +114,7 @@ class RecordChecker:
                     decode_kraft_control_value(KRAFT_CONTROL_TYPES[control_type][2], record.value or b"")
                     self.metadata_records.append((record.offset, ControlRecordType(control_type)))
                 except (ProtocolError, ValueError) as error:
+                    self.malformed_offsets.append(record.offset)
                     self._findings.add_error("record-decode", self._path, f"offset {record.offset}: {error}", position)
             elif control_type in KRAFT_CONTROL_TYPES:
                 is_valid = False
@@ -145,4 +151,5 @@ class RecordChecker:
             except UnknownRecord:
                 continue  # written by a newer release or for an unsupported group type
             except (ProtocolError, ValueError) as error:
+                self.malformed_offsets.append(record.offset)
                 self._findings.add_error("record-decode", self._path, f"offset {record.offset}: {error}", position)

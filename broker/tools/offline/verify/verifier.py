@@ -188,7 +188,7 @@ class LogDirVerifier:
         self._metadata = ReplayedMetadata()
         # Paths that name a single partition directory. The other logs in the same log directory are not checked.
         self._standalone_partition_dirs: list[str] = []
-        self._log_dirs: list[LogDirContents] = []
+        self.log_dirs: list[LogDirContents] = []
         self._results: list[LogCheckResult] = []
         self._scan_paths(paths, force=force)
 
@@ -209,12 +209,12 @@ class LogDirVerifier:
                     "false positives for writes in progress"
                 )
             if directory == path:
-                self._log_dirs.append(read_log_dir(self._fs, path, self._findings))
+                self.log_dirs.append(read_log_dir(self._fs, path, self._findings))
 
     @property
     def size_bytes(self) -> int:
         """Total size of the segments to check."""
-        partition_dirs = [log.path for directory in self._log_dirs for log in directory.logs if self._is_selected(log)]
+        partition_dirs = [log.path for directory in self.log_dirs for log in directory.logs if self._is_selected(log)]
         return sum(
             _log_size_bytes(self._fs, partition_dir)
             for partition_dir in (*partition_dirs, *self._standalone_partition_dirs)
@@ -232,11 +232,11 @@ class LogDirVerifier:
         Raises:
             VerificationError: A worker process died.
         """
-        check_meta_properties(self._log_dirs, self._findings)
+        check_meta_properties(self.log_dirs, self._findings)
         self._read_metadata(on_progress)
         contexts = [
-            self._build_context(directory, log)
-            for directory in self._log_dirs
+            self.build_context(directory, log)
+            for directory in self.log_dirs
             for log in self._selected_topic_logs(directory)
         ]
         contexts += [self._build_standalone_context(path) for path in self._standalone_partition_dirs]
@@ -247,7 +247,7 @@ class LogDirVerifier:
         except WorkerDiedError as error:
             raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
         self._check_log_placement()
-        for directory in self._log_dirs:
+        for directory in self.log_dirs:
             results = {
                 result.tp: result for result in self._results if os.path.dirname(result.directory) == directory.path
             }
@@ -268,7 +268,7 @@ class LogDirVerifier:
         """Check and replay the metadata log. Its findings are dropped if the topic filter excludes
         `__cluster_metadata`.
         """
-        for directory in self._log_dirs:
+        for directory in self.log_dirs:
             for log in directory.logs:
                 if log.tp == _METADATA_PARTITION and not log.dir_suffix:
                     self._read_metadata_log(directory, log, on_progress)
@@ -295,17 +295,18 @@ class LogDirVerifier:
         self._metadata.replay(
             (offset, record) for offset, record in checker.metadata_records if offset >= snapshot_end_offset
         )
-        self._metadata.is_complete = not result.is_corrupt
+        self._metadata.is_complete = not result.is_corrupt and snapshot_end_offset >= result.start_offset
 
     # --- logs
 
-    def _build_context(self, directory: LogDirContents, log: DiscoveredLog) -> LogCheckContext:
+    def build_context(self, directory: LogDirContents, log: DiscoveredLog) -> LogCheckContext:
+        """Return the expected state of a `log` in `directory`. Requires that `run` has read the metadata."""
         may_have_gaps = (
             log.tp.topic in COMPACTED_TOPICS
             or self._metadata.is_compacted(log.tp.topic)
             or log.tp in directory.checkpoints[CLEANER_CHECKPOINT]
         )
-        topic_id = self._metadata.topic_ids().get(log.tp.topic)
+        topic_id = self._metadata.topic_ids().get(log.tp.topic) if self._metadata.is_complete else None
         had_clean_shutdown = directory.had_clean_shutdown and not log.dir_suffix
         return LogCheckContext(
             log.tp,
@@ -336,7 +337,7 @@ class LogDirVerifier:
     def _check_log_placement(self) -> None:
         """Report duplicate, stray and missing logs."""
         path_by_log: dict[tuple[TopicPartition, str], str] = {}
-        for directory in self._log_dirs:
+        for directory in self.log_dirs:
             for log in directory.logs:
                 first_path = path_by_log.setdefault((log.tp, log.dir_suffix), log.path)
                 if first_path != log.path:
@@ -345,7 +346,7 @@ class LogDirVerifier:
             return
         topic_ids = self._metadata.topic_ids()
         existing_partitions = {tp for tp, _ in path_by_log}
-        for directory in self._log_dirs:
+        for directory in self.log_dirs:
             for log in self._selected_topic_logs(directory):
                 if log.tp.topic not in topic_ids:
                     self._findings.add_info("stray-log", log.path, "the cluster metadata has no such topic")

@@ -1,0 +1,96 @@
+"""`odradek repair`: repair the log directories of a stopped broker. A dry run unless `--execute` is given."""
+
+from __future__ import annotations
+
+import os.path
+import sys
+from collections.abc import Sequence
+
+from odradek._platform import usable_cpu_count
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
+from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
+from odradek.broker.tools.repair.plan import Change, RepairError
+from odradek.broker.tools.repair.repairer import LogDirRepairer, lock_log_dirs
+from odradek.storage.errors import StorageError
+
+DESCRIPTION = (
+    "Repair the log directories of a stopped broker. Every intact batch keeps its offset, lost offsets are listed and "
+    "never reused, and indexes and snapshots are rebuilt. The original of each changed segment is saved in the "
+    "partition's quarantine directory. A transaction whose marker may be lost is aborted unless its outcome can be "
+    "proved. Nothing is changed without --execute. If a repair is interrupted, run it again. Exit status: 0 if no "
+    "damage remains, 1 if some does (as after a dry run), 2 on a usage or I/O error or if a directory is in use."
+)
+EXIT_DAMAGE_REMAINS = 1
+EXIT_CANNOT_REPAIR = 2
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Repair the directories and return the exit status. Raise CommandError if the repair cannot run."""
+    parser = CommandParser("repair", DESCRIPTION, usage_error_status=EXIT_CANNOT_REPAIR)
+    parser.add_argument("directories", nargs="+", metavar="DIRECTORY", help="all log directories of the broker")
+    parser.add_argument("--execute", action="store_true", help="make the changes instead of only listing them")
+    parser.add_argument("--topic", action="append", default=[], help="repair only this topic (repeatable)")
+    parser.add_argument(
+        "--accept-metadata-loss",
+        action="store_true",
+        help="if cluster metadata is lost, reconstruct it from the remaining records and the partition directories",
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=usable_cpu_count(), help="number of verifying processes (default: number of CPUs)"
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object per line")
+    options = parser.parse_args(arguments)
+    fs = SizeLimitedFileSystem()
+    paths = list(dict.fromkeys(map(os.path.abspath, options.directories)))
+
+    def verify(topics: Sequence[str]) -> tuple[LogDirVerifier, VerificationReport]:
+        verifier = LogDirVerifier(fs, paths, topics=topics, jobs=options.jobs, force=True)  # the locks are ours
+        with ProgressBar("verifying", verifier.size_bytes) as progress:
+            return verifier, verifier.run(progress.advance)
+
+    try:
+        with lock_log_dirs(fs, paths):
+            repairer = LogDirRepairer(fs, *verify(options.topic), accept_metadata_loss=options.accept_metadata_loss)
+            with ProgressBar("planning") as progress:
+                changes = repairer.plan(progress.advance)
+            _print_changes(changes, as_json=options.json)
+            unrepaired = [change for change in changes if change.kind == "unrepaired"]
+            change_count = len(changes) - len(unrepaired)
+            if options.execute:
+                with ProgressBar("repairing", len(repairer.logs)) as progress:
+                    repairer.apply(progress.advance)
+                if repairer.logs and not unrepaired:
+                    findings = verify([log.context.tp.topic for log in repairer.logs])[1].findings
+                    unrepaired = [
+                        Change("unrepaired", f.path, f.description, f.position) for f in findings if f.is_error
+                    ]
+                    _print_changes(unrepaired, as_json=options.json)
+    except (RepairError, VerificationError) as error:
+        raise CommandError(str(error), status=EXIT_CANNOT_REPAIR) from error
+    except (OSError, StorageError) as error:
+        raise CommandError(f"{error}; fix the cause and run the repair again", status=EXIT_CANNOT_REPAIR) from error
+    lost_count = sum(len(change.offsets or ()) for change in changes if change.kind == "lost")
+    is_pending = change_count and not options.execute
+    if options.json:
+        counts = {"changes": change_count, "lostOffsets": lost_count, "unrepaired": len(unrepaired)}
+        print_json({"type": "summary", "executed": options.execute, **counts})
+    else:
+        hint = "; this was a dry run, add --execute to make the changes" if is_pending else ""
+        print_lines([f"{change_count} changes, {lost_count} lost offsets, {len(unrepaired)} unrepaired{hint}"])
+    return EXIT_DAMAGE_REMAINS if unrepaired or is_pending else 0
+
+
+def _print_changes(changes: Sequence[Change], *, as_json: bool) -> None:
+    for kind, path, description, position, offsets in changes:
+        if as_json:
+            bounds = {"firstOffset": offsets[0], "lastOffset": offsets[-1]} if offsets else {}
+            print_json({"type": kind, "path": path, "position": position, **bounds, "what": description})
+        else:
+            location = path if position is None else f"{path}:{position}"
+            prefix = f"offsets {offsets[0]}-{offsets[-1]}: " if offsets else ""
+            print_lines([f"{kind}: {location}: {prefix}{description}"])
+    sys.stdout.flush()  # a repair that is interrupted cannot list the same losses again

@@ -1,0 +1,1 @@
+"""Offline repair of the damage that `odradek verify` finds."""

@@ -1,0 +1,343 @@
+"""Plans and applies the repair of one log.
+
+Lost offsets are filled with placeholders: empty batches, like those that compaction leaves. Consumers skip them, and
+both Odradek and Kafka derive the same log end offset from them as from the lost batches, so no offset is reused.
+"""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from typing import NamedTuple
+
+from odradek.broker.tools.offline.readers import READ_BUFFER_BYTES, FileBatch
+from odradek.broker.tools.offline.verify.context import LogCheckContext, LogContentType
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.offline.verify.records import RecordChecker
+from odradek.broker.tools.repair.plan import Change, RepairError, save_original
+from odradek.broker.tools.repair.transactions import MARKER_BYTES, build_abort, is_data_batch, restore_marker
+from odradek.config.views import LogConfig
+from odradek.protocol.records.batch import CODEC_MASK, MAGIC_V2, BatchHeader, parse_header, patch_offset_and_epoch
+from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
+from odradek.protocol.records.record import iter_records
+from odradek.protocol.stored.cluster import NoOpRecord
+from odradek.protocol.stored.framing import encode_metadata_record
+from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_leader_epochs
+from odradek.storage.env.clock import SystemClock, SystemRng
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.producer_replay import replay_batch
+from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
+from odradek.storage.segment import names
+from odradek.storage.segment.damage import MAX_EPOCH, UNUSED_SPACE, WINDOW_BYTES, DamagedRange, iter_segment
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
+from odradek.storage.segment.log_file import BatchView, LogFile
+from odradek.storage.segment.txn_index import ENTRY
+
+_NO_OPS_PER_BATCH = 1000
+
+
+class Edit(NamedTuple):
+    """Replaces `size` bytes of a segment with `data`."""
+
+    position: int
+    size: int
+    data: bytes
+
+
+class LogRepair:
+    """The repair of one log. `plan` only reads, and `apply` writes.
+
+    Args:
+        fs: File system.
+        context: The log's directory and expected state.
+        recorded_end_offsets: The offsets up to which the log was flushed, according to different files.
+
+    Attributes:
+        changes: What `apply` does.
+        end_offset: The log end offset after the repair.
+        epoch: The leader epoch of the last batch.
+    """
+
+    def __init__(self, fs: FileSystem, context: LogCheckContext, recorded_end_offsets: list[int]) -> None:
+        self._fs = fs
+        self.context = context
+        self._recorded_end_offsets = sorted(recorded_end_offsets)
+        self.segments = list_files(fs, context.directory, names.LOG_SUFFIX)
+        self.changes: list[Change] = []
+        self.end_offset = 0
+        self.epoch = 0
+        self._edits: dict[str, list[Edit]] = {}
+        self._producers = ProducerStateManager(context.tp)
+        self._pending_aborts: set[int] = set()  # producers for whose abort marker no lost offset was left
+        # The state of the segment being planned.
+        self._log = LogFile(fs, "", 0)
+        self._indexed_aborts: dict[int, int] = {}  # marker offset -> producer id
+        self._damage: list[DamagedRange] = []  # since the last intact batch
+
+    # --- planning ---
+
+    def plan(self, on_progress: Callable[[int], None]) -> None:
+        """Read the whole log and fill in the attributes. May raise OSError or RepairError."""
+        base_offsets = list(self.segments)
+        for base_offset, next_base_offset in zip(base_offsets, [*base_offsets[1:], None], strict=False):
+            path = self.segments[base_offset]
+            self._log = LogFile(self._fs, path, self._fs.file_size(path))
+            with closing(self._log):
+                self._plan_segment(base_offset, next_base_offset, on_progress)
+        self.changes.append(Change("rebuilt", self.context.directory, "indexes, producer snapshots and leader epochs"))
+
+    def _plan_segment(self, base_offset: int, next_base_offset: int | None, on_progress: Callable[[int], None]) -> None:
+        log = self._log
+        self.end_offset = base_offset
+        self._indexed_aborts = {}
+        with suppress(FileNotFoundError):
+            data = self._fs.read_file(log.path.removesuffix(names.LOG_SUFFIX) + names.TXN_INDEX_SUFFIX)
+            entries = ENTRY.iter_unpack(data[: len(data) - len(data) % ENTRY.size])
+            self._indexed_aborts = {last_offset: producer_id for _, producer_id, _, last_offset, _ in entries}
+        limit = self._find_offset_limit() if next_base_offset is None else next_base_offset
+        for item in iter_segment(log, base_offset, limit, max_epoch=self._read_max_epoch(limit)):
+            on_progress(item.size)
+            if isinstance(item, BatchView):
+                data = bytes(item.data()) if item.size <= WINDOW_BYTES else log.read(item.position, item.size)
+                self._add_batch(item.position, item.header(), data, "")
+            elif item.restored is not None:
+                self._add_batch(item.position, item.restored.header(), bytes(item.restored.data()), item.reason)
+            elif item.reason == "wrong offset" and item.header is None:
+                raise RepairError(
+                    f"the intact batches at {log.path}:{item.position} overlap others; move one copy away"
+                )
+            else:
+                self._damage.append(item)
+        end_offset = self._find_end_offset() if next_base_offset is None else next_base_offset
+        self._close_gap(
+            log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_log_end=next_base_offset is None
+        )
+        if next_base_offset is None:
+            for producer_id in sorted(self._pending_aborts):
+                marker = self._abort(self._producers.producers[producer_id], log.size, self.end_offset)
+                self._edit(log.size, 0, self._append(marker))
+
+    def _find_offset_limit(self) -> int | None:
+        """Return the active segment's end offset if it is certain. No later batch confirms the last one's offset."""
+        recorded = self._recorded_end_offsets
+        if len(recorded) > 1 and recorded[-1] == recorded[-2]:
+            return recorded[-1]
+        end_offset, limit = self.end_offset, None
+        is_after_damage = False
+        for item in iter_segment(self._log, end_offset):
+            if isinstance(item, DamagedRange):
+                is_after_damage, limit = True, limit if item.reason == UNUSED_SPACE else None
+                continue
+            limit = None if is_after_damage or item.is_legacy else end_offset + item.last_offset - item.base_offset + 1
+            end_offset, is_after_damage = item.last_offset + 1, False
+        if limit is None or limit in recorded:
+            return limit
+        return None if self.context.may_have_gaps or limit < max(recorded, default=0) else limit
+
+    def _read_max_epoch(self, end_offset: int | None) -> int:
+        """Return the latest checkpointed leader epoch, unless a crash may have left it out of date."""
+        if self.context.had_clean_shutdown or (end_offset is not None and end_offset <= self.context.recovery_point):
+            with suppress(CorruptCheckpoint, IndexError):
+                path = os.path.join(self.context.directory, names.LEADER_EPOCH_CHECKPOINT)
+                return read_leader_epochs(self._fs, path)[-1][0]
+        return MAX_EPOCH
+
+    def _find_end_offset(self) -> int:
+        """Return an offset above every flushed record, including those in a damaged or missing tail."""
+        recorded = self._recorded_end_offsets
+        end_offset = max(self.end_offset, recorded[len(recorded) // 2] if recorded else 0)  # outvotes a corrupt file
+        if not self._damage or self._damage[0].reason == UNUSED_SPACE:
+            return end_offset
+        damage = self._damage[0]
+        if (header := damage.header) is not None:  # a complete batch may have been flushed after the last checkpoint
+            if header.record_count == header.last_offset_delta + 1 > 0:
+                return max(end_offset, self.end_offset + header.record_count)
+            if end_offset == self.end_offset:
+                counts = (header.record_count, header.last_offset_delta + 1)
+                return end_offset + max((count for count in counts if 0 < count < damage.size), default=damage.size)
+        if self.context.had_clean_shutdown and not recorded:
+            return end_offset + damage.size  # an estimate: one offset for each byte
+        return end_offset
+
+    def _add_batch(self, position: int, header: BatchHeader, data: bytes, restored_damage: str) -> None:
+        """Keep a batch that has a valid CRC, unless its records are malformed."""
+        findings = FindingCollector()
+        checker = RecordChecker(self._log.path, self.context.content_type, findings)
+        is_readable = checker.check(FileBatch(position, header, memoryview(data), True)) is not None
+        if not is_readable or (checker.malformed_offsets and self.context.content_type is LogContentType.METADATA):
+            reason = findings.to_list()[0].description
+            self._damage.append(DamagedRange(position, len(data), self.end_offset, None, reason, header))
+            return
+        if self._damage and self.end_offset == min(self.segments):
+            self.epoch = max(header.partition_leader_epoch, 0)
+        # A compressed legacy message stores only its last offset, so the start of a gap before it is unknown.
+        self._close_gap(
+            position, header.base_offset if header.magic == MAGIC_V2 or not header.codec else self.end_offset
+        )
+        self.epoch = max(self.epoch, header.partition_leader_epoch)
+        repaired = data
+        if restored_damage:
+            self._report("restored", position, restored_damage, range(header.base_offset, header.next_offset))
+        if checker.malformed_offsets:
+            repaired = _without_records(header, data, checker.malformed_offsets)
+            for offset in checker.malformed_offsets:
+                self._report("lost", position, "malformed record", range(offset, offset + 1))
+        if checker.marker is not None and header.producer_id in self._pending_aborts and not checker.marker.is_abort:
+            self.end_offset = header.base_offset
+            producer = self._producers.producers[header.producer_id]
+            repaired = self._append(self._abort(producer, position, header.base_offset))
+        if checker.marker is not None:
+            self._pending_aborts.discard(header.producer_id)
+        if restored_damage or repaired is not data:
+            self._edit(position, len(data), repaired)
+        replay_batch(self._producers, header, data)
+        self.end_offset = header.next_offset
+
+    def _close_gap(self, end_position: int, end_offset: int, *, is_log_end: bool = False) -> None:
+        """Replace the damaged bytes and missing offsets between the last intact batch and the given point."""
+        damage, self._damage = self._damage, []
+        offsets = range(self.end_offset, end_offset)
+        is_expected = (self.context.may_have_gaps and not is_log_end) or end_offset <= self.context.log_start_offset
+        if end_position == self._log.size and any(offset in offsets for offset in self._indexed_aborts):
+            is_expected = False  # compaction would have removed the index entry with the marker
+        if not damage and (not offsets or is_expected):
+            return
+        position = damage[0].position if damage else end_position
+        reason = damage[0].reason if damage else "missing batches"
+        if not offsets:
+            self._report("removed", position, f"{end_position - position} bytes: {reason}")
+        data = b""
+        for offset, marker in sorted(self._plan_markers(damage, position, offsets).items()):
+            data += self._fill(position, offset, reason) + self._append(marker)
+        self._edit(position, end_position - position, data + self._fill(position, end_offset, reason))
+
+    def _plan_markers(self, damage: list[DamagedRange], position: int, offsets: range) -> dict[int, bytearray]:
+        """Return the transaction markers to write at lost offsets."""
+        producers = {key: entry for key, entry in self._producers.producers.items() if entry.has_ongoing_transaction}
+        if not producers or not offsets:
+            return {}
+        head = self._log.read(position, MARKER_BYTES)
+        if len(offsets) == 1 and damage and damage[0].size == MARKER_BYTES:
+            candidates = [entry for key, entry in producers.items() if key not in self._pending_aborts]
+            if (marker := restore_marker(head, candidates)) is not None:
+                self._report("restored", position, "transaction marker", offsets)
+                return {offsets.start: marker}
+        markers = {}
+        for offset, producer_id in self._indexed_aborts.items():
+            if offset in offsets and producer_id in producers:
+                self._report("restored", position, "abort marker", range(offset, offset + 1))
+                self._pending_aborts.discard(producer_id)
+                markers[offset] = build_abort(producers.pop(producer_id))
+        if len(markers) == len(offsets) or (damage and is_data_batch(damage[0], head, len(offsets))):
+            return markers
+        self._pending_aborts.update(producers)
+        free_offsets = (offset for offset in offsets if offset not in markers)
+        for producer, offset in zip(producers.values(), free_offsets, strict=False):
+            self._report("lost", position, "replaced by an abort marker", range(offset, offset + 1))
+            markers[offset] = self._abort(producer, position, offset)
+        return markers
+
+    def _abort(self, producer: ProducerStateEntry, position: int, offset: int) -> bytearray:
+        self._pending_aborts.discard(producer.producer_id)
+        description = f"transaction of producer {producer.producer_id}, whose marker may be lost"
+        self._report("aborted", position, description, range(producer.current_txn_first_offset, offset))
+        return build_abort(producer)
+
+    def _fill(self, position: int, end_offset: int, reason: str) -> bytes:
+        """Return placeholders for the offsets up to `end_offset`, and report these as lost."""
+        count = end_offset - self.end_offset
+        if count <= 0:
+            return b""
+        self._report("lost", position, reason, range(self.end_offset, end_offset))
+        if self.context.content_type is not LogContentType.METADATA:
+            header = BatchHeader(0, 0, 0, MAGIC_V2, 0, 0, count - 1, -1, -1, -1, -1, -1, 0)
+            return self._append(assemble_batch(header, b""))
+        no_op = (None, encode_metadata_record(NoOpRecord(), 0))  # KRaft does not accept empty batches
+        return b"".join(
+            self._append(build_batch([no_op] * min(remaining, _NO_OPS_PER_BATCH)))
+            for remaining in range(count, 0, -_NO_OPS_PER_BATCH)
+        )
+
+    def _append(self, batch: bytearray) -> bytes:
+        """Assign the next offsets to a new batch."""
+        patch_offset_and_epoch(batch, 0, self.end_offset, self.epoch)
+        header = parse_header(batch)
+        replay_batch(self._producers, header, batch)
+        self.end_offset = header.next_offset
+        return bytes(batch)
+
+    def _edit(self, position: int, size: int, data: bytes) -> None:
+        self._edits.setdefault(self._log.path, []).append(Edit(position, size, data))
+
+    def _report(self, kind: str, position: int, description: str, offsets: range | None = None) -> None:
+        self.changes.append(Change(kind, self._log.path, description, position, offsets))
+
+    # --- applying ---
+
+    def read_repaired(self, path: str) -> Iterator[bytes]:
+        """Yield the contents that a segment has after the repair, in chunks."""
+        with closing(self._fs.open(path, writable=False)) as file:
+            start = 0
+            for edit in [*self._edits.get(path, ()), Edit(file.size(), 0, b"")]:
+                for position in range(start, edit.position, READ_BUFFER_BYTES):
+                    yield file.read_at(min(READ_BUFFER_BYTES, edit.position - position), position)
+                yield edit.data
+                start = edit.position + edit.size
+
+    def apply(self) -> None:
+        """Write the repaired log durably. After a crash, a new plan completes the work. May raise StorageError."""
+        fs, directory = self._fs, self.context.directory
+        # 1. Replace the segments, last first: an abort can depend on earlier damage, which a new plan must still find.
+        for path in reversed(self._edits):
+            self._replace_segment(path)
+        # 2. Only then remove the derived files, which are the evidence for lost markers and the log end offset.
+        for extension in (*names.INDEX_SUFFIXES, names.SNAPSHOT_SUFFIX):
+            for path in list_files(fs, directory, extension).values():
+                if extension == names.TXN_INDEX_SUFFIX:
+                    save_original(fs, path)
+                fs.unlink(path)
+        fs.unlink(os.path.join(directory, names.LEADER_EPOCH_CHECKPOINT))
+        # 3. Loading rebuilds them.
+        PartitionLog.open(fs, SystemClock(), SystemRng(), directory, self.context.tp, LogConfig()).close()
+        for entry in fs.list_dir(directory):
+            if entry.is_file:
+                with closing(fs.open(os.path.join(directory, entry.name))) as file:
+                    file.sync()
+        fs.sync_dir(directory)
+
+    def _replace_segment(self, path: str) -> None:
+        fs, temporary_path = self._fs, path + TMP_SUFFIX
+        fs.unlink(temporary_path)
+        with closing(fs.open(temporary_path, create=True)) as file:
+            position = 0
+            for chunk in self.read_repaired(path):
+                file.write_at(chunk, position)
+                position += len(chunk)
+            file.sync()
+        fs.set_mtime_ms(temporary_path, fs.mtime_ms(path))
+        save_original(fs, path)
+        fs.rename(temporary_path, path)
+        fs.sync_dir(self.context.directory)
+
+
+def list_files(fs: FileSystem, directory: str, extension: str) -> dict[int, str]:
+    """Return the paths of a log's files of one type by ascending base offset."""
+    return {
+        file.base_offset: os.path.join(directory, entry.name)
+        for entry in fs.list_dir(directory)
+        if entry.is_file and (file := names.parse_segment_file(entry.name))
+        if file.extension == extension and not file.suffix
+    }
+
+
+def _without_records(header: BatchHeader, data: bytes, offsets: list[int]) -> bytes:
+    records = [
+        encode_record(offset - header.base_offset, timestamp - header.base_timestamp, key, value, headers)
+        for offset, timestamp, key, value, headers in iter_records(data, 0, header)
+        if offset not in offsets
+    ]
+    header = header._replace(attributes=header.attributes & ~CODEC_MASK, record_count=len(records))
+    return bytes(assemble_batch(header if records else header._replace(max_timestamp=-1), b"".join(records)))

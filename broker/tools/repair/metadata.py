@@ -1,0 +1,178 @@
+"""Repairs the snapshots of the metadata log, and reconstructs the metadata if records are lost.
+
+Nothing is lost if a valid snapshot is followed by an undamaged log. Otherwise a new snapshot is written at the log end,
+from the surviving records and the partition directories, so that no log becomes a stray log and no leader epoch or
+producer id is reused.
+"""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
+from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.features import METADATA_VERSION, bootstrap_records
+from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage, PartitionImage
+from odradek.broker.metadata.serde import iter_metadata_batches
+from odradek.broker.metadata.snapshot import (
+    QuorumRecords,
+    SnapshotId,
+    encode_snapshot,
+    image_records,
+    list_snapshots,
+    partition_record,
+)
+from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS
+from odradek.broker.tools.offline.verify.directory import LogDirContents
+from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
+from odradek.broker.tools.repair.log import LogRepair
+from odradek.broker.tools.repair.plan import Change, RepairError
+from odradek.protocol.stored.cluster import (
+    BeginTransactionRecord,
+    ConfigRecord,
+    ProducerIdsRecord,
+    RemoveTopicRecord,
+    TopicRecord,
+)
+from odradek.protocol.stored.raft import KRaftVersionRecord, LeaderChangeMessage, VotersRecord
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.env.clock import SystemClock
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.segment.damage import iter_segment
+from odradek.storage.segment.log_file import BatchView, LogFile
+from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, LEADER_EPOCH_CHECKPOINT
+
+
+def plan_snapshots(
+    fs: FileSystem, log: LogRepair, log_dirs: Sequence[LogDirContents], *, accept_loss: bool
+) -> dict[str, bytes | None]:
+    """Return the snapshots to write or remove (None), in order, and add them to `log.changes`.
+
+    Raises:
+        RepairError: The log belongs to a quorum of several nodes, or metadata is lost and `accept_loss` is not set.
+    """
+    directory = log.context.directory
+    paths = {item.end_offset: os.path.join(directory, item.file_name) for item in list_snapshots(fs, directory)}
+    corrupt = [path for path in paths.values() if check_metadata_snapshot(fs, path, FindingCollector()) is None]
+    valid_end = max((offset for offset, path in paths.items() if path not in corrupt), default=0)
+    log_start = min(log.segments, default=0)
+    base_end = valid_end if valid_end >= log_start else max(paths, default=0)
+    records = list(_salvage_snapshot(fs, paths[base_end])) if base_end in paths else []
+    for path in log.segments.values():
+        for _, messages in iter_metadata_batches(b"".join(log.read_repaired(path))):
+            records += [record for offset, record in messages if offset >= base_end]
+    voter_sets = [record.voters for record in records if isinstance(record, LeaderChangeMessage | VotersRecord)]
+    if voter_sets and len(voter_sets[-1]) > 1:
+        raise RepairError("the metadata log belongs to a quorum of several nodes; restore it from another voter")
+    lost = [range(valid_end, log_start)] if valid_end < log_start else []
+    lost += [c.offsets for c in log.changes if c.kind == "lost" and c.offsets and c.offsets.stop > valid_end]
+    files: dict[str, bytes | None] = {}
+    if lost and not accept_loss:
+        ranges = ", ".join(f"{offsets[0]}-{offsets[-1]}" for offsets in lost)
+        raise RepairError(
+            f"no valid snapshot covers the lost metadata at offsets {ranges}; restore a backup, or pass all log "
+            "directories and --accept-metadata-loss"
+        )
+    if lost:
+        path = os.path.join(directory, SnapshotId(log.end_offset, log.epoch).file_name)
+        files[path] = _reconstruct(fs, log, records, log_dirs)
+        log.changes.append(Change("rebuilt", path, "metadata; check the topics, configs, ACLs and quotas"))
+    for path in corrupt:
+        files.setdefault(path, None)
+        log.changes.append(Change("removed", path, "corrupt snapshot"))
+    return files
+
+
+def _salvage_snapshot(fs: FileSystem, path: str) -> Iterator[object]:
+    with closing(LogFile(fs, path, fs.file_size(path))) as file:
+        for item in iter_segment(file, 0):
+            if isinstance(item, BatchView):
+                data = file.read(item.position, item.size)
+            else:
+                data = b"" if item.restored is None else bytes(item.restored.data())
+            with suppress(CorruptMetadata):
+                yield from (record for _, messages in iter_metadata_batches(data) for _, record in messages)
+
+
+def _replay(image: MetadataImage, records: Sequence[object]) -> MetadataImage:
+    """Apply records, skipping control records and those that depend on lost ones."""
+    builder = MetadataImageBuilder(image)
+    topic_ids = {name: topic.topic_id for name, topic in image.topics_by_name.items()}
+    for record in records:
+        if isinstance(record, TopicRecord):
+            with suppress(CorruptMetadata, KeyError):  # the deletion of an earlier topic of this name may be lost
+                builder.replay(RemoveTopicRecord(topic_id=topic_ids[record.name]), 0)
+            topic_ids[record.name] = record.topic_id
+        # Without its end, a metadata transaction would hide all later records.
+        with suppress(CorruptMetadata):
+            if not isinstance(record, BeginTransactionRecord):
+                builder.replay(record, 0)
+    return builder.build(end_offset=0, epoch=0, timestamp_ms=0)[0]
+
+
+def _reconstruct(fs: FileSystem, log: LogRepair, records: list[object], log_dirs: Sequence[LogDirContents]) -> bytes:
+    image = _replay(MetadataImage(""), records)
+    additions: list[object] = [] if METADATA_VERSION in image.features else [*bootstrap_records()]
+    additions += _recover_topics(fs, image, log_dirs, log.changes)
+    # No record allocates more than one block.
+    next_producer_id = max(image.next_producer_id, 0) + log.end_offset * BLOCK_SIZE
+    additions.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
+    image = _replay(image, additions)
+    voters = [record for record in records if isinstance(record, VotersRecord)]
+    versions = [record.k_raft_version for record in records if isinstance(record, KRaftVersionRecord)]
+    now_ms = SystemClock().now_ms()
+    return encode_snapshot(
+        image_records(image),
+        metadata_version=image.features[METADATA_VERSION],
+        epoch=log.epoch,
+        last_timestamp_ms=now_ms,
+        now_ms=now_ms,
+        quorum=QuorumRecords(max(versions, default=1), voters[-1]) if voters else None,
+    )
+
+
+def _recover_topics(
+    fs: FileSystem, image: MetadataImage, log_dirs: Sequence[LogDirContents], changes: list[Change]
+) -> Iterator[object]:
+    """Yield the records that make the metadata match the partition directories."""
+    topics: dict[tuple[str, bytes], dict[int, PartitionImage]] = {}
+    paths = {}
+    for log_dir in log_dirs:
+        assert log_dir.meta_properties is not None
+        _, node_id, directory_id = log_dir.meta_properties
+        for log in log_dir.logs:
+            topic_id, epoch = None, 0
+            with suppress(CorruptCheckpoint, IndexError):
+                topic_id = read_partition_metadata(fs, log.path)
+                epoch = read_leader_epochs(fs, os.path.join(log.path, LEADER_EPOCH_CHECKPOINT))[-1][0]
+            if topic_id is not None and not log.dir_suffix and log.tp.topic != CLUSTER_METADATA_TOPIC:
+                partition = PartitionImage(node_id, epoch, epoch, (node_id,), (node_id,), (directory_id or ZERO_UUID,))
+                topics.setdefault((log.tp.topic, topic_id), {})[log.tp.partition] = partition
+                paths[log.tp.topic] = log.path
+    for (name, topic_id), found in topics.items():
+        known = image.topics_by_name.get(name)
+        if known is not None and known.topic_id != topic_id:
+            if (name, known.topic_id) in topics:
+                continue  # a stray log
+            known = None
+        if known is None:
+            yield TopicRecord(name=name, topic_id=topic_id)
+            configs = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
+            configs = {"cleanup.policy": "compact"} if name in COMPACTED_TOPICS else configs
+            for key, value in configs.items():
+                yield ConfigRecord(resource_type=TOPIC_RESOURCE, resource_name=name, name=key, value=value)
+            settings = ", ".join(f"{key}={value}" for key, value in configs.items())
+            changes.append(Change("restored", paths[name], f"topic {name}, with {settings}"))
+        for index in range(max(found) + 1):
+            partition = found.get(index) or found[max(found)]._replace(directories=(ZERO_UUID,))
+            if known is not None and index < len(known.partitions):
+                stored = known.partitions[index]
+                partition = stored._replace(leader_epoch=max(stored.leader_epoch, partition.leader_epoch))
+            yield partition_record(topic_id, index, partition)

@@ -1,0 +1,50 @@
+"""The changes that a repair makes, as reported to the operator and as applied to small files."""
+
+from __future__ import annotations
+
+import os.path
+from typing import NamedTuple
+
+from odradek.storage.checkpoints.checkpoint_file import replace_file
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.segment.names import META_PROPERTIES
+from odradek.storage.segment.quarantine import quarantine
+
+
+class RepairError(Exception):
+    """A directory or log cannot be repaired. The message says what the operator can do."""
+
+
+class Change(NamedTuple):
+    """One line of the report."""
+
+    kind: str
+    """`lost`, `aborted`, `restored`, `rebuilt`, `removed` or `unrepaired`."""
+    path: str
+    description: str
+    position: int | None = None
+    offsets: range | None = None
+
+
+def replace_saving_original(fs: FileSystem, path: str, content: bytes | None) -> None:
+    """Save a file if it exists, then atomically replace it, or remove it if `content` is None."""
+    save_original(fs, path)
+    if content is None:
+        fs.unlink(path)
+        fs.sync_dir(os.path.dirname(path))
+    else:
+        replace_file(fs, path, content)
+
+
+def save_original(fs: FileSystem, path: str) -> None:
+    """Durably copy a file, if it exists, to a place that Odradek and Kafka ignore."""
+    if not fs.exists(path):
+        return
+    if not fs.exists(os.path.join(os.path.dirname(path), META_PROPERTIES)):
+        quarantine(fs, path)
+        return
+    # Kafka does not start if a log directory contains a subdirectory that is not a partition.
+    number = 1
+    while fs.exists(target := f"{path}.{number}.original"):
+        number += 1
+    replace_file(fs, target, fs.read_file(path))

@@ -1,0 +1,137 @@
+"""`odradek repair`: its safeguards, power failures during a repair, and brokers on repaired directories."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.broker.tools.repair.repairer import LogDirRepairer
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import CorruptCheckpoint
+from tests.support import batches, cli
+from tests.support.broker import BrokerProcess, KafkaProcess
+from tests.support.corruption import patch_batch
+from tests.support.damage import (
+    EVENTS,
+    LOG_START_OFFSET,
+    METADATA,
+    OFFSETS,
+    PROPERTIES,
+    Damage,
+    Image,
+    end_offset,
+    locate_batches,
+    log_batches,
+    read_image,
+    repair,
+    reported_offsets,
+    write_image,
+)
+from tests.support.offsets import fetch_committed
+from tests.support.sample_data import connect
+from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
+from tests.support.transactions import is_abort, read_committed
+
+
+@pytest.fixture
+def damaged(images: dict[str, Image]) -> Image:
+    """Has lost an abort marker, the transaction indexes, the last batch and the creation of the topic."""
+    image = {name: content for name, content in images["clean"].items() if not name.endswith(".txnindex")}
+    events = locate_batches(image, EVENTS)
+    for name, position, batch in (
+        next(entry for entry in events if entry[2].attributes & batches.CONTROL and is_abort(entry[2])),
+        events[-1],
+        next(entry for entry in locate_batches(image, METADATA) if b"events" in entry[2].raw),
+    ):
+        image = Damage(name, position, position + len(batch.raw), bytes(len(batch.raw))).apply(image)
+    return image
+
+
+def test_dry_run_lists_the_changes_and_a_second_repair_makes_none(damaged: Image, tmp_path: Path) -> None:
+    root = write_image(tmp_path / "data", damaged)
+    status, planned = repair(root, "--accept-metadata-loss")
+    assert (status, read_image(root)) == (1, damaged)
+    assert "offsets 45-47" in cli.run_unchecked("repair", "--jobs", "1", str(root)).out
+    assert repair(root, "--accept-metadata-loss", "--execute") == (0, planned)
+    repaired = read_image(root)
+    assert repair(root, "--execute") == (0, [])
+    assert read_image(root) == repaired
+
+
+def test_lost_metadata_needs_consent(damaged: Image, tmp_path: Path) -> None:
+    root = write_image(tmp_path / "data", damaged)
+    status, changes = repair(root, "--execute", "--topic", "__cluster_metadata")
+    assert (status, [change["type"] for change in changes], read_image(root)) == (1, ["unrepaired"], damaged)
+
+
+def test_corrupt_only_snapshot_makes_no_log_a_stray_log(images: dict[str, Image], tmp_path: Path) -> None:
+    root = write_image(tmp_path / "data", images["clean"])
+    snapshot = max(root.glob(f"{METADATA}/*.checkpoint"))
+    start = snapshot.name[:20]
+    for path in root.glob(f"{METADATA}/{0:020}*"):
+        path.unlink()
+    retained = [batch.raw for batch in log_batches(images["clean"], METADATA) if batch.base_offset >= int(start)]
+    (root / METADATA / f"{start}.log").write_bytes(b"".join(retained))
+    snapshot.write_bytes(snapshot.read_bytes().replace(b"metadata.version", b"metadata.versioN"))
+    assert "stray-log" not in cli.run_unchecked("verify", "--jobs", "1", str(root)).out
+    assert repair(root, "--execute")[0] == 1
+    assert repair(root, "--execute", "--accept-metadata-loss")[0] == 0
+    assert "stray-log" not in cli.run("verify", "--jobs", "1", str(root))
+
+
+@pytest.mark.slow
+def test_repair_resumes_after_a_power_failure(damaged: Image, tmp_path: Path) -> None:
+    def run(crash_at: int | None) -> tuple[Path, bool]:
+        fs = CrashFS(str(write_image(tmp_path / "data", damaged)), crash_at=crash_at)
+        verifier = LogDirVerifier(fs, [fs.root])
+        repairer = LogDirRepairer(fs, verifier, verifier.run(), accept_metadata_loss=True)
+        repairer.plan(lambda _: None)
+        with suppress(SimulatedCrash):
+            repairer.apply(lambda _: None)
+        fs.write_crash_image(str(tmp_path / str(crash_at)), crash_at or 0)
+        return tmp_path / str(crash_at), fs.has_crashed
+
+    def segments(image: Image) -> Image:
+        return {name: content for name, content in image.items() if name.endswith((".log", "index"))}
+
+    expected = read_image(run(None)[0])
+    crash_at, has_crashed = 0, True
+    while has_crashed:
+        root, has_crashed = run(crash_at)
+        if segments(read_image(root)) not in (segments(damaged), segments(expected)):
+            log_dir = LogDir(PosixFileSystem(), str(root))
+            with pytest.raises(CorruptCheckpoint, match="repair"):
+                log_dir.open()
+            log_dir.release()
+        assert repair(root, "--execute", "--accept-metadata-loss")[0] == 0
+        image = read_image(root)
+        assert segments(image) == segments(expected), crash_at
+        assert {name for name in expected if "quarantine" not in name} <= set(image)
+        assert all(content in image.values() for name, content in damaged.items() if name.endswith(".log"))
+        crash_at += 1
+
+
+@pytest.mark.parametrize("broker_type", [BrokerProcess, pytest.param(KafkaProcess, marks=pytest.mark.jvm)])
+def test_broker_serves_a_repaired_directory(
+    images: dict[str, Image], damaged: Image, broker_type: type[BrokerProcess], tmp_path: Path
+) -> None:
+    broker = broker_type(tmp_path, PROPERTIES)
+    root = write_image(broker.data_directory, damaged)
+    name, _, batch = locate_batches(damaged, OFFSETS)[1]
+    patch_batch(root / name, 1, batch.raw.index(b"readers") - 1, b"\x7f")  # the group name's length, with a valid CRC
+    status, changes = repair(root, "--execute", "--accept-metadata-loss")
+    assert (status, reported_offsets(changes, "lost", OFFSETS)) == (0, {1})
+    end = end_offset(log_batches(images["clean"], EVENTS))
+    with closing(broker):
+        broker.start()
+        assert repair(root)[0] == repair(root, "--execute")[0] == 2  # in use
+        with connect(broker) as client:
+            assert fetch_committed(client, "readers", "events")[0] == end - 3
+            assert client.append("events", batches.build([batches.Record(b"next")])) == end
+            values = [record.value for record in read_committed(client, "events", LOG_START_OFFSET)]
+        assert (b"aborted" in values, b"committed" in values, values[-1]) == (False, True, b"next")
+    assert not broker.logged_errors()
