@@ -1,11 +1,11 @@
 """A bounded map from record key to its latest offset. Mirrors Kafka's SkimpyOffsetMap.
 
-Each 24-byte table slot holds a key's MD5 hash and an offset; equal hashes count as equal keys. The first four bytes
-of the hash select the slot. After a collision, bytes 1-4, 2-5 and so on select the next slots to try, which keeps
-lookups in a nearly full table at about ten probes. Once the hash is exhausted, probing is linear. The table is an
-anonymous memory mapping, so untouched pages use no memory.
+Each 24-byte table slot holds a key's 128-bit hash and an offset; equal hashes count as equal keys. The hash is Python's
+randomly keyed SipHash, applied twice. Kafka's MD5 is slower, and has known collisions that would delete a live key.
+Double hashing keeps lookups in a nearly full table at about ten probes. The table is an anonymous memory mapping, so
+untouched pages use no memory.
 
-The map starts as a dict of whole keys, which needs no MD5 but about seven times the memory. When the dict exceeds its
+The map starts as a dict of whole keys, which is faster but needs seven times the memory. When the dict exceeds its
 budget, its entries move to the table for the rest of the pass.
 
 A bitmap of two bytes per slot records which offsets were replaced. The cleaner drops those records without
@@ -15,26 +15,25 @@ looking up their keys, and a batch that has no other records without decompressi
 from __future__ import annotations
 
 import mmap
+import sys
 from typing import TYPE_CHECKING, Final
 
 from odradek._platform import use_huge_pages
-from odradek.protocol.records.view import read_int32, read_int64
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
-
-try:
-    # CPython's built-in MD5 has a quarter to a half of the setup cost of the OpenSSL version in hashlib.
-    from _md5 import md5  # type: ignore[import-not-found,unused-ignore]
-except ImportError:  # this interpreter was built without the _md5 module
-    from hashlib import md5
 
 SLOT_BYTES: Final = 24
 NOT_FOUND: Final = -1
 
 _SLOT_WORDS: Final = 3  # the two halves of the hash, both 0 in an empty slot, and the offset
 _DICT_ENTRY_BYTES: Final = 140  # a bytes header, an int and a dict entry
-_HASH_PROBES: Final = 13  # number of overlapping four-byte slices in a sixteen-byte hash
+_HASH_PROBES: Final = 32  # later probes are linear, which reaches every slot
+
+
+def hash_key(key: bytes) -> tuple[i64, i64]:
+    """Return two independent 64-bit hashes of a key, which are valid only within this process."""
+    return hash(key), hash(key + b"\x00")
 
 
 class OffsetMap:
@@ -49,6 +48,7 @@ class OffsetMap:
     def __init__(self, memory_bytes: int, first_offset: int = 0, dict_bytes: int = 0) -> None:
         self.slot_count = memory_bytes // SLOT_BYTES
         assert self.slot_count > 0, memory_bytes
+        assert sys.hash_info.width >= 64, "compaction requires a 64-bit Python"
         self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES, mmap.MAP_PRIVATE)
         use_huge_pages(self._table)  # avoids a TLB miss per lookup
         self._words = memoryview(self._table).cast("q")
@@ -82,11 +82,11 @@ class OffsetMap:
         return previous
 
     def _put_in_table(self, key: bytes, offset: int) -> int:
-        digest: bytes = md5(key, usedforsecurity=False).digest()
-        index, previous = self._find(digest)
+        high, low = hash_key(key)
+        index, previous = self._find(high, low)
         if previous == NOT_FOUND:
             assert index != NOT_FOUND, "the offset map is full"
-            self._words[index], self._words[index + 1] = read_int64(digest, 0), read_int64(digest, 8)
+            self._words[index], self._words[index + 1] = high, low
         self._words[index + 2] = offset
         return previous
 
@@ -94,7 +94,8 @@ class OffsetMap:
         """Return the latest offset of a key, or -1 if it is not in the map."""
         if self._free_dict_bytes > 0:
             return self._dict.get(key, NOT_FOUND)
-        return self._find(md5(key, usedforsecurity=False).digest())[1]
+        high, low = hash_key(key)
+        return self._find(high, low)[1]
 
     def is_replaced(self, first_offset: int, last_offset: int) -> bool:
         """Return True if `put` replaced every offset in an inclusive range, or False if that is not known."""
@@ -110,12 +111,13 @@ class OffsetMap:
         """Make `is_replaced` always return False, because an offset may not identify a single record."""
         self._bitmap_end = self._bitmap_start
 
-    def _find(self, digest: bytes) -> tuple[int, int]:
+    def _find(self, high: i64, low: i64) -> tuple[int, int]:
         """Return the word index and offset of the matching slot, or the index of the first empty slot and -1."""
-        words, high, low = self._words, read_int64(digest, 0), read_int64(digest, 8)
-        slot: i64 = 0
+        words = self._words
+        slot: i64 = high % self.slot_count
+        step: i64 = low % self.slot_count
         for attempt in range(_HASH_PROBES + self.slot_count):
-            slot = (read_int32(digest, attempt) if attempt < _HASH_PROBES else slot + 1) % self.slot_count
+            slot = (slot + (step if attempt < _HASH_PROBES else 1)) % self.slot_count
             index = slot * _SLOT_WORDS
             slot_high: i64 = words[index]
             if slot_high == high and low == words[index + 1]:

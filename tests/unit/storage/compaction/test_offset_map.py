@@ -1,5 +1,6 @@
 """Tests that compare OffsetMap with a dict, at all load factors and with hash collisions."""
 
+import hashlib
 import random
 
 import pytest
@@ -39,15 +40,19 @@ def test_offset_zero_and_large_offsets_are_kept():
     assert (table.get(b"a"), table.get(b"b")) == (0, (1 << 63) - 1)
 
 
-def test_colliding_hash_prefixes_use_distinct_slots(monkeypatch):
-    class Digest:
-        def __init__(self, key: bytes, *, usedforsecurity: bool) -> None:
-            self._key = key
+def test_keys_with_the_same_md5_are_distinct():
+    first = b"TEXTCOLLBYfGiJUETHQ4hAcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak"  # found by Marc Stevens
+    second = first.replace(b"hAc", b"hEc")
+    assert hashlib.md5(first).digest() == hashlib.md5(second).digest()
+    table = OffsetMap(10 * SLOT_BYTES)
+    table.put(first, 1)
+    table.put(second, 2)
+    assert (table.get(first), table.get(second)) == (1, 2)
 
-        def digest(self) -> bytes:
-            return b"\1" * 15 + self._key
 
-    monkeypatch.setattr(offset_map, "md5", Digest)
+@pytest.mark.pure  # compiled functions cannot be patched
+def test_keys_with_the_same_probe_sequence_use_distinct_slots(monkeypatch):
+    monkeypatch.setattr(offset_map, "hash_key", lambda key: (1, 20 * key[0]))
     table = OffsetMap(20 * SLOT_BYTES)
     for n in range(20):
         table.put(bytes([n]), n)
