@@ -442,6 +442,8 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
     """
     keys = (
         "odradek.queued.max.response.bytes",
+        "odradek.request.max.elements",
+        "odradek.response.max.bytes",
         "odradek.fetch.sessions.max.partitions",
         "odradek.groups.max.bytes",
         "odradek.group.members.max.bytes",

@@ -11,6 +11,10 @@ class ProtocolError(Exception):
     """A peer sent malformed data. Its connection is closed without a response."""
 
 
+class MessageTooLarge(ProtocolError):
+    """A message has more elements than the decoder's caller allows."""
+
+
 @unique
 class ErrorCode(IntEnum):
     """A Kafka error code, with its default message and whether it is retriable."""

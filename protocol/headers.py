@@ -20,6 +20,7 @@ from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ProtocolError
 
 SIZE_PREFIX_BYTES: Final = 4
+_MAX_HEADER_ELEMENTS: Final = 16_384
 
 _SIZE: Final = Struct(">i")
 unpack_size: Final = _SIZE.unpack_from
@@ -81,7 +82,7 @@ def decode_request_header(frame: memoryview) -> RequestHeader:
         UnsupportedVersion: The API key or version is unknown.
         ProtocolError: The header is malformed.
     """
-    reader = Reader(frame, 0, is_flexible=False)
+    reader = Reader(frame, 0, is_flexible=False, max_elements=_MAX_HEADER_ELEMENTS)
     api_key, version, correlation_id = reader.int16(), reader.int16(), reader.int32()
     versions = _VERSIONS_BY_KEY.get(api_key)
     if versions is None:

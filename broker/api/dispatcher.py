@@ -3,62 +3,112 @@
 As in Kafka, a malformed request, unknown API key or unsupported version closes the connection without a response. The
 exception is an unsupported ApiVersions version, which gets a v0 response so that any client can discover the supported
 versions.
+
+The dispatcher also bounds the cost of a request (docs/design/adr/0021-bounded-requests.md). A large request is decoded
+in an executor, and a large response is encoded in time slices. Exceeding odradek.request.max.elements or
+odradek.response.max.bytes closes the connection.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from odradek.broker.network.connection import CloseConnection, PendingRequest
-from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import EncodedResponse, RequestContext, Route
+from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
-from odradek.broker.quota.clients import ClientQuotas
+from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected
-from odradek.broker.runtime.instruments import BrokerStats, RequestStats
-from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import decode
-from odradek.protocol.error_counts import compile_error_collector
-from odradek.protocol.errors import ErrorCode, ProtocolError
-from odradek.protocol.headers import UnsupportedVersion, decode_request_header, encode_response_frame
-from odradek.protocol.messages import REQUESTS, RESPONSES
+from odradek.protocol.codec.serde import decode, encode_incrementally
+from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
+from odradek.protocol.headers import (
+    SIZE_PREFIX_BYTES,
+    UnsupportedVersion,
+    decode_request_header,
+    encode_response_frame,
+    encode_response_header,
+    pack_size_into,
+)
+from odradek.protocol.messages import REQUESTS
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
+from odradek.storage.limits import ResourceLimit
 
 logger: Final = logging.getLogger(__name__)
 
+MAX_INLINE_ELEMENTS: Final = 4096
+LARGE_RESPONSE_BYTES: Final = 4 * 1024 * 1024
+MAX_LARGE_REQUESTS: Final = 2
+"""Requests that exceed either threshold need one of this many slots, which bounds their total memory."""
+SLOT_LEASE_S: Final = 10.0
+"""A request that takes longer, for example because it waits for a rebalance, continues without its slot."""
 
-def load_declared_codec(api_key: ApiKey) -> RouteCodec:
-    """Import an API's message classes and return the codec that they declare."""
-    request_type = REQUESTS[api_key]
-    return RouteCodec(
-        lambda frame, position, version: decode(request_type, version, frame, position),
-        lambda response, version, correlation_id: encode_response_frame(response, api_key, version, correlation_id),
-        compile_error_collector(RESPONSES[api_key]),
-    )
+
+class _ResponseEncoder:
+    """Encodes a response message with the declared codec, one time slice at a time."""
+
+    __slots__ = ("_limit", "_quotas", "_steps", "_time_slice", "frame")
+
+    def __init__(
+        self, response: Any, context: RequestContext, entry: _RouteEntry, quotas: RequestQuotas | None
+    ) -> None:
+        header = encode_response_header(entry.api_key, context.api_version, context.correlation_id)
+        self.frame = bytearray(bytes(SIZE_PREFIX_BYTES) + header)
+        self._steps = encode_incrementally(response, context.api_version, self.frame, entry.stats.errors)
+        self._limit = entry.response_limit
+        self._quotas = quotas
+        self._time_slice = TimeSlice()
+
+    def advance(self, pause_bytes: int) -> bool:
+        """Encode for one time slice or until the size exceeds `pause_bytes`. Return whether `frame` is complete."""
+        if self._quotas is not None:
+            self._quotas.resume_timer()
+        is_complete = True
+        for _ in self._steps:
+            _check_response_size(len(self.frame), self._limit)
+            if self._time_slice.step() or len(self.frame) > pause_bytes:
+                is_complete = False
+                break
+        pack_size_into(self.frame, 0, len(self.frame) - SIZE_PREFIX_BYTES)
+        if self._quotas is not None:
+            self._quotas.record_response_encoding_time()
+        return is_complete
+
+
+def _check_response_size(size: int, limit: ResourceLimit) -> None:
+    if size > limit.maximum:
+        limit.hit_count += 1
+        raise CloseConnection(f"response exceeds {limit}")
 
 
 class _RouteEntry:
-    """A route with its codec and request statistics."""
+    """A route with its request statistics."""
 
-    __slots__ = ("_codec", "api_key", "route", "stats")
+    __slots__ = ("_codec", "api_key", "response_limit", "route", "stats")
 
-    def __init__(self, route: Route, stats: RequestStats) -> None:
+    def __init__(self, route: Route, stats: BrokerStats) -> None:
         self.route = route
         self.api_key = int(route.api_key)
-        self.stats = stats
+        self.stats = stats.for_api(route.api_key.name.lower())
+        self.response_limit = stats.limits.response_size
         self._codec = route.codec
 
-    @property
-    def codec(self) -> RouteCodec:
-        """The route's codec. A declared codec is loaded on first use, to keep startup fast."""
-        if self._codec is None:
-            self._codec = load_declared_codec(self.route.api_key)
-        return self._codec
+    def decode(self, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
+        """Decode a request body. Message classes are imported on first use, to keep startup fast."""
+        if self._codec is not None:
+            return self._codec.decode(frame, position, version, max_elements)
+        return decode(REQUESTS[self.route.api_key], version, frame, position, max_elements)
 
-    def respond(self, response: Any, context: RequestContext) -> list[Any]:
-        """Apply quotas to a handler's result, count its errors and encode it as size-prefixed buffers."""
+    def respond(self, response: Any, context: RequestContext, is_large: bool) -> list[Any] | _ResponseEncoder:
+        """Apply quotas to a handler's result and count its errors. Return its buffers, or an unfinished encoder."""
         quotas, context.request_quotas = context.request_quotas, None
         throttle_ms = quotas.record_and_get_throttle_ms() if quotas is not None else 0
         if context.should_close:
@@ -68,14 +118,21 @@ class _RouteEntry:
             return []
         if type(response) is EncodedResponse:
             body = response.with_throttle_time(throttle_ms).body if throttle_ms else response.body
+            _check_response_size(len(body), self.response_limit)
             buffers = encode_response_frame(body, self.api_key, context.api_version, context.correlation_id)
         else:
             if throttle_ms and hasattr(response, "throttle_time_ms"):
                 response.throttle_time_ms = throttle_ms
+            codec = self._codec
+            if is_large and codec is not None and codec.to_message is not None:
+                response, codec = codec.to_message(response), None
+            if codec is None:
+                encoder = _ResponseEncoder(response, context, self, quotas)
+                return [encoder.frame] if encoder.advance(LARGE_RESPONSE_BYTES) else encoder
             codes: list[int] = []
-            self.codec.collect_error_codes(response, codes)
+            codec.collect_error_codes(response, codes)
             self.stats.count_errors(codes)
-            buffers = self.codec.encode(response, context.api_version, context.correlation_id)
+            buffers = codec.encode(response, context.api_version, context.correlation_id)
         if quotas is not None:
             quotas.record_response_encoding_time()
         return buffers
@@ -84,7 +141,7 @@ class _RouteEntry:
         """Count a failed request, log it unless the handler chose to close, and return the reason for closing."""
         self.stats.failed_count += 1
         if isinstance(failure, CloseConnection):
-            return failure
+            return failure.with_traceback(None)  # its frames would keep the request and response in a reference cycle
         logger.error(
             "request failed api=%s version=%d reason=%s",
             self.route.api_key.name, context.api_version, failure, exc_info=exc_info_if_unexpected(failure),
@@ -93,18 +150,64 @@ class _RouteEntry:
 
 
 class _DispatchedRequest(PendingRequest):
-    """A request whose handler has suspended or has returned a delayed operation."""
+    """A request that is large, has a large response, or whose handler has suspended or delayed the response."""
 
-    __slots__ = ("_delayed_at_ns", "_entry", "_monotonic_ns", "_started_ns")
+    __slots__ = ("_delayed_at_ns", "_dispatcher", "_entry", "_is_encoding", "_is_large", "_lease", "_started_ns")
 
     def __init__(
-        self, entry: _RouteEntry, context: RequestContext, started_ns: int, monotonic_ns: Callable[[], int]
+        self, entry: _RouteEntry, context: RequestContext, started_ns: int, dispatcher: RequestDispatcher
     ) -> None:
         super().__init__(context)
         self._entry = entry
-        self._monotonic_ns = monotonic_ns
+        self._dispatcher = dispatcher
+        self._is_large = False
+        self._is_encoding = False
+        self._lease: asyncio.TimerHandle | None = None  # set while the request has a slot
         self._started_ns = started_ns
-        self._delayed_at_ns = monotonic_ns()
+        self._delayed_at_ns = dispatcher.monotonic_ns()
+
+    async def _acquire_slot(self) -> None:
+        await self._dispatcher.slots.acquire()
+        self._lease = asyncio.get_running_loop().call_later(SLOT_LEASE_S, self._release_slot)
+
+    def _release_slot(self) -> None:
+        if self._lease is not None:
+            self._lease.cancel()
+            self._lease = None
+            self._dispatcher.slots.release()
+
+    async def handle_large(self, frame: memoryview, position: int) -> None:
+        """Wait for a slot, then decode and handle a request that is too large to decode on the event loop."""
+        self._is_large = True
+        await self._acquire_slot()
+        try:
+            await self.await_handler(self._dispatcher.decode_and_handle(self._entry, frame, position, self.context))
+        finally:
+            if not self._is_encoding:
+                self._release_slot()
+
+    def continue_encoding(self, encoder: _ResponseEncoder) -> None:
+        """Encode the rest of the response in a task, which is cancelled if the connection closes."""
+        self._is_encoding = True
+        self.context.continues_after_disconnect = True  # a client that has only half-closed gets its response
+        task = self._dispatcher.tasks.spawn("encode", self._encode(encoder))
+        task.add_done_callback(lambda _: self._release_slot())
+        self.delay(task, False)
+
+    async def _encode(self, encoder: _ResponseEncoder) -> None:
+        run_queue = get_run_queue()
+        try:
+            await run_queue.repeat(
+                lambda: not encoder.advance(LARGE_RESPONSE_BYTES) and len(encoder.frame) <= LARGE_RESPONSE_BYTES
+            )
+            if len(encoder.frame) > LARGE_RESPONSE_BYTES:
+                if self._lease is None:
+                    await self._acquire_slot()
+                await run_queue.repeat(lambda: not encoder.advance(self._entry.response_limit.maximum))
+        except Exception as failure:
+            self._on_error(failure)
+            return
+        self._record_and_finish([encoder.frame])
 
     async def await_handler(self, handler: Coroutine[Any, Any, Any]) -> None:
         """Run a suspended handler to its end."""
@@ -128,18 +231,22 @@ class _DispatchedRequest(PendingRequest):
 
     def _on_response(self, response: Any) -> None:
         try:
-            buffers = self._entry.respond(response, self.context)
+            buffers = self._entry.respond(response, self.context, self._is_large)
         except Exception as failure:
             self._on_error(failure)
             return
-        self._record_and_finish(buffers)
+        if isinstance(buffers, _ResponseEncoder):
+            self.continue_encoding(buffers)
+        else:
+            self._record_and_finish(buffers)
 
     def _on_error(self, failure: Exception) -> None:
         self._record_and_finish(self._entry.record_failure(failure, self.context))
 
     def _record_and_finish(self, outcome: list[Any] | Exception) -> None:
         self._entry.stats.observe_delayed(
-            (self._delayed_at_ns - self._started_ns) / 1e9, (self._monotonic_ns() - self._delayed_at_ns) / 1e9
+            (self._delayed_at_ns - self._started_ns) / 1e9,
+            (self._dispatcher.monotonic_ns() - self._delayed_at_ns) / 1e9,
         )
         self.finish(outcome)
 
@@ -149,20 +256,30 @@ class RequestDispatcher:
 
     Args:
         routes: The handler table. It must include ApiVersions.
-        stats: Receives per-API request statistics.
+        stats: Receives per-API request statistics, and provides the limits.
         quotas: Client quotas to enforce.
         monotonic_ns: Monotonic clock in nanoseconds.
+        run_in_executor: Decodes large requests.
     """
 
     def __init__(
-        self, routes: dict[ApiKey, Route], stats: BrokerStats, quotas: ClientQuotas, monotonic_ns: Callable[[], int]
+        self,
+        routes: dict[ApiKey, Route],
+        stats: BrokerStats,
+        quotas: ClientQuotas,
+        monotonic_ns: Callable[[], int],
+        run_in_executor: RunInExecutor = asyncio.to_thread,
     ) -> None:
+        self._run_in_executor = run_in_executor
+        self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)
+        self.slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
+        self.tasks = TaskOwner("dispatcher")
         self._stats = stats
         self._quotas = quotas
         self.monotonic_ns = monotonic_ns
         api_versions_route = routes[ApiKey.API_VERSIONS]
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
-        self._routes = {int(key): _RouteEntry(route, stats.for_api(key.name.lower())) for key, route in routes.items()}
+        self._routes = {int(key): _RouteEntry(route, stats) for key, route in routes.items()}
 
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request. See `Dispatcher.execute`."""
@@ -181,22 +298,53 @@ class RequestDispatcher:
         entry.stats.received_bytes += len(frame)
         context.begin_request(entry.api_key, version, header.correlation_id, header.client_id or "")
         try:
-            request = entry.codec.decode(frame, header.body_position, version)
+            request = entry.decode(frame, header.body_position, version, self._inline_elements)
+        except MessageTooLarge:
+            pending = _DispatchedRequest(entry, context, started_ns, self)
+            pending.handler = pending.handle_large(
+                frame if context.owns_frame else memoryview(bytearray(frame)), header.body_position
+            )
+            context.owns_frame = context.continues_after_disconnect = True  # an acks=0 producer may close immediately
+            return pending
         except ProtocolError:
             entry.stats.malformed_count += 1
             raise
         except OSError as import_failure:  # the codec is imported on first use, which needs a file descriptor
             raise entry.record_failure(import_failure, context) from import_failure
-        if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
-            context.request_quotas = self._quotas.create_request_quotas(
-                context.principal, context.client_id, len(frame), started_ns
-            )
-            if entry.route.is_quota_exempt:
-                context.request_quotas.exempt_from_request_quota()
+        self._attach_quotas(entry, context, len(frame), started_ns)
         try:
             return self._run_handler(entry, request, context, started_ns)
         except Exception as failure:
             raise entry.record_failure(failure, context) from failure
+
+    def _attach_quotas(self, entry: _RouteEntry, context: RequestContext, size: int, started_ns: int) -> None:
+        if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
+            context.request_quotas = self._quotas.create_request_quotas(
+                context.principal, context.client_id, size, started_ns
+            )
+            if entry.route.is_quota_exempt:
+                context.request_quotas.exempt_from_request_quota()
+
+    async def decode_and_handle(
+        self, entry: _RouteEntry, frame: memoryview, position: int, context: RequestContext
+    ) -> Any:
+        """Decode a large request in the executor and return its handler's result."""
+        limit, started_ns = self._stats.limits.request_elements, self.monotonic_ns()
+        request = await self._run_in_executor(
+            partial(_try_decode, entry, frame, position, context.api_version, limit.maximum)
+        )
+        if isinstance(request, MessageTooLarge):
+            limit.hit_count += 1
+            raise CloseConnection(f"request exceeds {limit}")
+        if isinstance(request, ProtocolError):
+            entry.stats.malformed_count += 1
+            raise CloseConnection(str(request))
+        self._attach_quotas(entry, context, len(frame), started_ns)
+        context.continues_after_disconnect = False
+        result = entry.route.handler(request, context)
+        if not hasattr(result, "__await__"):
+            return result
+        return await (result if context.request_quotas is None else context.request_quotas.run_timed(result))
 
     def _run_handler(
         self, entry: _RouteEntry, request: Any, context: RequestContext, started_ns: int
@@ -207,14 +355,18 @@ class RequestDispatcher:
                 result = context.request_quotas.run_timed(result)
             is_done, result = start_inline(result)
             if not is_done:
-                pending = _DispatchedRequest(entry, context, started_ns, self.monotonic_ns)
+                pending = _DispatchedRequest(entry, context, started_ns, self)
                 pending.handler = pending.await_handler(result)
                 return pending
         if isinstance(result, DelayedOperation):
-            pending = _DispatchedRequest(entry, context, started_ns, self.monotonic_ns)
+            pending = _DispatchedRequest(entry, context, started_ns, self)
             pending.watch(result)
             return pending
-        buffers = entry.respond(result, context)
+        buffers = entry.respond(result, context, False)
+        if isinstance(buffers, _ResponseEncoder):
+            pending = _DispatchedRequest(entry, context, started_ns, self)
+            pending.continue_encoding(buffers)
+            return pending
         entry.stats.latency.observe((self.monotonic_ns() - started_ns) / 1e9)
         return buffers
 
@@ -235,3 +387,11 @@ class RequestDispatcher:
             ],
         )
         return encode_response_frame(response, ApiKey.API_VERSIONS, 0, unsupported.correlation_id)
+
+
+def _try_decode(entry: _RouteEntry, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
+    """Return the request, or an error that does not reference the partly decoded request."""
+    try:
+        return entry.decode(frame, position, version, max_elements)
+    except ProtocolError as failure:
+        return type(failure)(str(failure))

@@ -24,8 +24,9 @@ See Kafka's KafkaApis.handleTopicMetadataRequest, DescribeTopicPartitionsRequest
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
+from functools import cache
 
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.controller.result import unlimited_quota
@@ -33,9 +34,11 @@ from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route
+from odradek.broker.runtime.slicing import collect
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import encode_bytes
+from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.codec.serde import encode_incrementally
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_cluster import (
     DescribeClusterBroker,
@@ -74,6 +77,9 @@ FIRST_VERSION_WITH_THROTTLE = 3
 CLUSTER_AUTHORIZED_OPERATIONS = 8096
 """Bit mask of CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS and IDEMPOTENT_WRITE."""
 
+MAX_EAGER_PARTITIONS = 1000
+"""The partition entries of a larger topic are built when they are first encoded."""
+
 MAX_CACHED_RESPONSES = 8
 """Limit on cached all-topics responses, each of which can take megabytes.
 
@@ -96,21 +102,27 @@ class TopicMetadataCache:
         # Topic name -> (topic image, response entry built from it). The entries also depend on which brokers are live,
         # so all are dropped when the brokers change.
         self._entries: dict[str, tuple[TopicImage, MetadataResponseTopic]] = {}
+        self._newest_offset = -1
         self._last_seen_brokers: object = None
         self._last_seen_topics: object = None
         self._replica_lists: dict[tuple[int, ...], list[int]] = {}
 
     def get_all(self, image: MetadataImage, *, include_authorized_operations: bool) -> list[MetadataResponseTopic]:
         """Return the response entries for all topics in `image`."""
-        return [
-            self.get(image, topic, include_authorized_operations=include_authorized_operations)
-            for topic in image.topics_by_name.values()
-        ]
+        return lazy_map(
+            lambda topic: self.get(image, topic, include_authorized_operations=include_authorized_operations),
+            image.topics_by_name.values(),
+        )
 
     def get(
         self, image: MetadataImage, topic: TopicImage, *, include_authorized_operations: bool
     ) -> MetadataResponseTopic:
         """Return the response entry for a topic, building it if it is not cached."""
+        if (
+            image.end_offset < self._newest_offset
+        ):  # a response that is still being encoded must not evict newer entries
+            return TopicMetadataCache().get(image, topic, include_authorized_operations=include_authorized_operations)
+        self._newest_offset = image.end_offset
         if self._last_seen_topics is not image.topics_by_name or self._last_seen_brokers is not image.brokers:
             self._evict_stale(image)
         cached = self._entries.get(topic.name)
@@ -135,15 +147,19 @@ class TopicMetadataCache:
 
     def _build(self, image: MetadataImage, topic: TopicImage) -> MetadataResponseTopic:
         live_broker_ids = {broker.broker_id for broker in image.unfenced_brokers()}
+        indexes = range(len(topic.partitions))
+
+        def build(index: int) -> MetadataResponsePartition:
+            return self._build_partition(image, index, topic.partitions[index], live_broker_ids)
+
         return MetadataResponseTopic(
             error_code=ErrorCode.NONE,
             name=topic.name,
             topic_id=topic.topic_id,
             is_internal=topic.name in INTERNAL_TOPICS,
-            partitions=[
-                self._build_partition(image, partition_index, partition, live_broker_ids)
-                for partition_index, partition in enumerate(topic.partitions)
-            ],
+            partitions=lazy_map(cache(build), indexes)
+            if len(indexes) > MAX_EAGER_PARTITIONS
+            else list(map(build, indexes)),
         )
 
     def _build_partition(
@@ -177,7 +193,7 @@ def describe_topic_partitions(
     KRaftMetadataCache.describeTopicResponse.
     """
     is_all_topics = not request.topics
-    names = sorted(image.topics_by_name if is_all_topics else {topic.name for topic in request.topics})
+    names = sorted(image.topics_by_name if is_all_topics else {topic.name: None for topic in request.topics})
     cursor = request.cursor
     if cursor is not None:
         if cursor.partition_index < 0 or not (is_all_topics or cursor.topic_name in names):
@@ -185,21 +201,23 @@ def describe_topic_partitions(
         names = [name for name in names if name >= cursor.topic_name]
     remaining_partitions = max(1, min(request.response_partition_limit, max_partitions))
     response = DescribeTopicPartitionsResponse()
+    page: list[DescribeTopicPartitionsResponseTopic | str] = []  # an unknown topic is represented by its name
     for name in names:
         if remaining_partitions == 0:
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=0)
             break
         topic = image.topics_by_name.get(name)
         if topic is None:
-            response.topics.append(_describe_unknown_topic(name))
+            page.append(name)
             continue
         first_partition = _get_first_partition(cursor, name)
         partition_count = min(remaining_partitions, max(0, len(topic.partitions) - first_partition))
-        response.topics.append(_describe_topic(image, topic, first_partition, partition_count))
+        page.append(_describe_topic(image, topic, first_partition, partition_count))
         remaining_partitions -= partition_count
         if first_partition + partition_count < len(topic.partitions):
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=first_partition + partition_count)
             break
+    response.topics = lazy_map(lambda item: _describe_unknown_topic(item) if isinstance(item, str) else item, page)
     return response
 
 
@@ -251,7 +269,9 @@ def _describe_unknown_topic(name: str) -> DescribeTopicPartitionsResponseTopic:
 def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsResponse:
     """Set INVALID_REQUEST on every topic, because the response has no top-level error code."""
     return DescribeTopicPartitionsResponse(
-        topics=[DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=name) for name in names]
+        topics=lazy_map(
+            lambda name: DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=name), names
+        )
     )
 
 
@@ -288,13 +308,13 @@ class MetadataApi:
         requested_topics = request.topics
         include_authorized_operations = request.include_topic_authorized_operations
         if requested_topics is None or (version == 0 and not requested_topics):
-            return self._get_all_topics_response(request, context)
+            return await self._get_all_topics_response(request, context)
         if not requested_topics:
             topics = []
         elif version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and any(
             t.name is None or t.topic_id != ZERO_UUID for t in requested_topics
         ):
-            topics = [_build_invalid_request_entry(topic) for topic in requested_topics]
+            topics = lazy_map(_build_invalid_request_entry, requested_topics)
         elif any(topic.topic_id != ZERO_UUID for topic in requested_topics):
             topics = self._describe_topics_by_id(
                 (t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID),
@@ -345,7 +365,7 @@ class MetadataApi:
             self._controller.image, request, max_partitions=self._config.max_request_partition_size_limit
         )
 
-    def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
+    async def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
         """Return the encoded all-topics response, which is cached until the image changes."""
         image = self._controller.image
         if self._response_cache_image is not image or len(self._response_cache) >= MAX_CACHED_RESPONSES:
@@ -358,12 +378,16 @@ class MetadataApi:
             include_authorized_operations,
             request.include_cluster_authorized_operations,
         )
-        response = self._response_cache.get(key)
+        responses = self._response_cache  # replaced if the image changes during encoding
+        response = responses.get(key)
         if response is None:
             topics = self._topic_cache.get_all(image, include_authorized_operations=include_authorized_operations)
-            body = encode_bytes(self._build_response(topics, request, context), context.api_version)
-            response = self._response_cache[key] = EncodedResponse(
-                body, 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None
+            body = bytearray()
+            await collect(
+                encode_incrementally(self._build_response(topics, request, context), context.api_version, body, {})
+            )
+            response = responses[key] = EncodedResponse(
+                bytes(body), 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None
             )
         return response
 
@@ -387,7 +411,8 @@ class MetadataApi:
         Failures are only logged. The response then reports UNKNOWN_TOPIC_OR_PARTITION for the topic.
         """
         existing = self._controller.image.topics_by_name
-        missing = [n for n in names if n not in existing and n != CLUSTER_METADATA and is_valid_topic_name(n)]
+        candidates = await collect(n if n not in existing and is_valid_topic_name(n) else "" for n in names)
+        missing = [name for name in candidates if name and name != CLUSTER_METADATA]
         if not missing:
             return
         quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
@@ -403,47 +428,34 @@ class MetadataApi:
                 logger.debug("auto-creation rejected topic=%s reason=%s", result.name, result.error)
 
     def _describe_topics_by_name(
-        self, names: Iterable[str], *, include_authorized_operations: bool
+        self, names: Collection[str], *, include_authorized_operations: bool
     ) -> list[MetadataResponseTopic]:
         image = self._controller.image
-        topics = []
-        for name in names:
+        operations = TOPIC_AUTHORIZED_OPERATIONS if include_authorized_operations else AUTHORIZED_OPERATIONS_OMITTED
+
+        def describe(name: str) -> MetadataResponseTopic:
             topic = image.topics_by_name.get(name)
             if topic is not None:
-                topics.append(
-                    self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
-                )
-                continue
+                return self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
             code = (
                 ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_valid_topic_name(name) else ErrorCode.INVALID_TOPIC_EXCEPTION
             )
-            topics.append(
-                MetadataResponseTopic(
-                    error_code=code,
-                    name=name,
-                    topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS
-                    if include_authorized_operations
-                    else AUTHORIZED_OPERATIONS_OMITTED,
-                )
-            )
-        return topics
+            return MetadataResponseTopic(error_code=code, name=name, topic_authorized_operations=operations)
+
+        return lazy_map(describe, names)
 
     def _describe_topics_by_id(
         self, topic_ids: Iterable[bytes], *, include_authorized_operations: bool
     ) -> list[MetadataResponseTopic]:
         image = self._controller.image
-        topics = []
-        for topic_id in dict.fromkeys(topic_ids):
+
+        def describe(topic_id: bytes) -> MetadataResponseTopic:
             topic = image.topics_by_id.get(topic_id)
             if topic is None:
-                topics.append(
-                    MetadataResponseTopic(error_code=ErrorCode.UNKNOWN_TOPIC_ID, name=None, topic_id=topic_id)
-                )
-            else:
-                topics.append(
-                    self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
-                )
-        return topics
+                return MetadataResponseTopic(error_code=ErrorCode.UNKNOWN_TOPIC_ID, name=None, topic_id=topic_id)
+            return self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
+
+        return lazy_map(describe, dict.fromkeys(topic_ids))
 
     def _describe_brokers(self, image: MetadataImage, context: RequestContext) -> list[MetadataResponseBroker]:
         if self._broker_cache_source is not image.brokers:

@@ -11,6 +11,11 @@ from odradek.broker.runtime.errors import AlreadyReportedError
 class MetadataError(Exception):
     """Base class for metadata errors."""
 
+    def detached(self) -> MetadataError:
+        """Return this error without the tracebacks that would form a reference cycle with a list of results."""
+        self.__cause__ = self.__context__ = None
+        return self.with_traceback(None)
+
 
 class InvalidRequest(MetadataError):
     """The request is malformed or inconsistent (INVALID_REQUEST)."""

@@ -289,19 +289,8 @@ class MetadataLog:
         """The quorum's `kraft.version` level."""
         return self._quorum_records.kraft_version
 
-    def append(self, records: Sequence[object]) -> int:
-        """Append records atomically as one batch.
-
-        Args:
-            records: Metadata records in replay order.
-
-        Returns:
-            The offset of the first record.
-
-        Raises:
-            PolicyViolation: The batch would exceed MAX_BATCH_BYTES.
-            StorageError: The write failed.
-        """
+    def build_next_batch(self, records: Sequence[object]) -> bytearray:
+        """Encode records for the next `append`, or raise PolicyViolation. Any thread may call this."""
         base_offset = self._log.log_end_offset
         batch = build_data_batch(
             records,
@@ -312,7 +301,24 @@ class MetadataLog:
         )
         if len(batch) > MAX_BATCH_BYTES:
             raise PolicyViolation("Unable to perform excessively large batch operation.")
-        self._append(batch)
+        return batch
+
+    def append(self, records: Sequence[object], batch: bytearray | None = None) -> int:
+        """Append records atomically as one batch.
+
+        Args:
+            records: Metadata records in replay order.
+            batch: The result of `build_next_batch` for these records, if the caller has it.
+
+        Returns:
+            The offset of the first record.
+
+        Raises:
+            PolicyViolation: The batch would exceed MAX_BATCH_BYTES.
+            StorageError: The write failed.
+        """
+        base_offset = self._log.log_end_offset
+        self._append(batch or self.build_next_batch(records))
         self.records_since_snapshot += len(records)
         for record in records:
             if isinstance(record, FeatureLevelRecord) and record.name == METADATA_VERSION:

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 from odradek.broker.quota.clients import RequestQuotas
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.error_counts import ErrorCollector
 
 TIME_SLICE_NS: Final = 250_000
 """How long a connection may process requests before the event loop serves the other connections."""
@@ -106,21 +105,25 @@ class RouteCodec:
     """Converts between bytes and a handler's request and response objects.
 
     Args:
-        decode: Takes (frame, position of the body, version). Returns the request or raises ProtocolError.
+        decode: Takes (frame, position of the body, version, element limit). Returns the request or raises
+            ProtocolError. It runs in an executor if the request is large.
         encode: Takes (response, version, correlation id). Returns the buffers of the size prefix, header and body.
         collect_error_codes: Lists a response's error codes for the request metrics.
+        to_message: Converts the response to a large request for the declared codec, which encodes in time slices.
     """
 
-    __slots__ = ("collect_error_codes", "decode", "encode")
+    __slots__ = ("collect_error_codes", "decode", "encode", "to_message")
 
     def __init__(
         self,
-        decode: Callable[[memoryview, int, int], Any],
+        decode: Callable[[memoryview, int, int, int], Any],
         encode: Callable[[Any, int, int], list[Any]],
-        collect_error_codes: ErrorCollector,
+        collect_error_codes: Callable[[Any, list[int]], None],
+        to_message: Callable[[Any], Any] | None = None,
     ) -> None:
         self.decode = decode
         self.encode = encode
+        self.to_message = to_message
         self.collect_error_codes = collect_error_codes
 
 

@@ -121,7 +121,7 @@ class PartitionManager:
             raise PartitionOffline(f"The log directory of partition {topic}-{partition} has failed.")
         if (topic, partition) in self._leaderless_epochs:
             raise NotLeader(NO_LEADER, self._leaderless_epochs[topic, partition])
-        raise UnknownPartition(f"This broker has no partition {topic}-{partition}.")
+        raise UnknownPartition(f"This broker has no partition {topic[:255]}-{partition}.")
 
     def directory_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
         """Report the actual location of each partition's current log.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
@@ -12,11 +13,13 @@ IMPORT_GC_THRESHOLDS = (10_000, 20, 100)
 """Thresholds during imports, whose objects are mostly long-lived. Disabling GC entirely would cost memory."""
 YOUNG_GC_THRESHOLD = 20_000
 """The generation 0 threshold. The default of 700 would scan the objects of a large request repeatedly."""
-FULL_GC_THRESHOLD = 15
-"""The generation 2 threshold.
-
-With the default thresholds, creating a few thousand partitions triggers several full collections of 100 ms each.
-"""
+FULL_GC_THRESHOLD = 2**31 - 1
+"""The generation 2 threshold, which is never reached. `FullCollectionPolicy` starts full collections instead."""
+HEAP_CHECK_INTERVAL_S = 1.0
+LASTING_GROWTH_CHECKS = 60
+LASTING_GROWTH_FACTOR = 1.25
+MAX_TRANSIENT_BLOCKS = 4_000_000
+"""Several times what the largest request allocates."""
 GcGuard = Callable[[], AbstractContextManager[None]]
 """Creates a context manager to enter around work that allocates many short-lived objects."""
 
@@ -44,6 +47,35 @@ def freeze_startup_objects() -> None:
     gc.freeze()
     gc.set_threshold(YOUNG_GC_THRESHOLD, 1, FULL_GC_THRESHOLD)
     gc.enable()
+
+
+class FullCollectionPolicy:
+    """Decides when to run a full collection, which blocks the event loop for a time proportional to the heap.
+
+    Python's own rule counts the objects that have reached the oldest generation, even if they have been freed since, so
+    every few large requests would cause a pause. Cyclic garbage stays allocated, so this rule waits for lasting growth.
+
+    Args:
+        count_blocks: Returns the number of allocated memory blocks.
+        collect: Runs a full collection.
+    """
+
+    def __init__(
+        self, count_blocks: Callable[[], int] = sys.getallocatedblocks, collect: Callable[[], object] = gc.collect
+    ) -> None:
+        self._count_blocks = count_blocks
+        self._collect = collect
+        self._baseline = count_blocks()  # the smallest heap since the last full collection
+        self._grown_checks = 0
+
+    def check(self) -> None:
+        """Collect if necessary. Call this every HEAP_CHECK_INTERVAL_S."""
+        blocks = self._count_blocks()  # always 0 with PYTHONMALLOC=malloc, which makes collections periodic
+        self._baseline = min(self._baseline, blocks)
+        self._grown_checks = self._grown_checks + 1 if blocks >= self._baseline * LASTING_GROWTH_FACTOR else 0
+        if self._grown_checks >= LASTING_GROWTH_CHECKS or blocks > 2 * self._baseline + MAX_TRANSIENT_BLOCKS:
+            self._collect()
+            self._baseline, self._grown_checks = self._count_blocks(), 0
 
 
 @contextmanager

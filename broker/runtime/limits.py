@@ -44,6 +44,8 @@ class ResourceLimits:
 
         self.requests = configured("queued.max.request.bytes")
         self.responses = configured("odradek.queued.max.response.bytes")
+        self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
+        self.response_size = configured("odradek.response.max.bytes")  # likewise
         self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
         self.groups = configured("odradek.groups.max.bytes")
         self.members = configured("odradek.group.members.max.bytes")

@@ -345,6 +345,7 @@ class Broker:
         )
         create_dispatcher = partial(
             RequestDispatcher,
+            run_in_executor=runtime.executors.run_cpu,
             stats=runtime.stats,
             quotas=network.quotas.clients,
             monotonic_ns=runtime.clock.monotonic_ns,

@@ -15,7 +15,12 @@ from odradek._platform import raise_fd_limit
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.runtime.errors import format_startup_error
 from odradek.broker.runtime.executors import set_gil_switch_interval
-from odradek.broker.runtime.gc_tuning import freeze_startup_objects, gc_disabled
+from odradek.broker.runtime.gc_tuning import (
+    HEAP_CHECK_INTERVAL_S,
+    FullCollectionPolicy,
+    freeze_startup_objects,
+    gc_disabled,
+)
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config
@@ -95,6 +100,7 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
         listener.on_failure(format_startup_error(failure))
         return 1
     freeze_startup_objects()  # also enables garbage collection, which is disabled during startup
+    _check_heap_periodically(FullCollectionPolicy())
     broker.log_started()
     listener.on_ready(broker)
     await broker.wait_for_shutdown_request()
@@ -103,6 +109,11 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
     except TimeoutError:
         logging.shutdown()
         os._exit(1)  # a thread stuck in disk I/O must not prevent the exit
+
+
+def _check_heap_periodically(policy: FullCollectionPolicy) -> None:
+    policy.check()
+    asyncio.get_running_loop().call_later(HEAP_CHECK_INTERVAL_S, _check_heap_periodically, policy)
 
 
 def _on_signal(broker: Broker, signum: signal.Signals) -> None:

@@ -243,6 +243,24 @@ KEYS: tuple[ConfigKey, ...] = (
         "broker. Defaults to half of the memory available to the process.",
     ),
     broker_key(
+        "odradek.request.max.elements",
+        INT,
+        120_000,
+        Range(100, 1_000_000),
+        MEDIUM,
+        "Maximum number of array elements, such as topics and partitions, and tagged fields in one request. Data other "
+        "than records may take 128 bytes per allowed element. A larger request closes the connection.",
+    ),
+    broker_key(
+        "odradek.response.max.bytes",
+        INT,
+        104_857_600,
+        Range(65_536),
+        MEDIUM,
+        "Maximum size of a response other than Fetch, which fetch.max.bytes limits. A larger response closes the "
+        "connection.",
+    ),
+    broker_key(
         "odradek.log.delivery.clock.uncertainty.ms",
         LONG,
         250,

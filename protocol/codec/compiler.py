@@ -7,7 +7,8 @@ are handled inline.
 In a generated decoder, `b` is the buffer, `p` is the read position and `n` is the end position. Decoders create
 instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an overlong slice,
 `p` moves past `n`, and the next read or the final check fails. An array's length is checked before its
-elements are read, so a forged length cannot cause a long loop or a large allocation.
+elements are read, so a forged length cannot cause a long loop or a large allocation. `budget` is the number of array
+elements and tagged fields that the rest of the message may have.
 
 Encoders append to one bytearray. Tagged fields are encoded separately, and only if they differ from their defaults. A
 Blob (record data that is not in memory, such as a file region) ends the current bytearray and is emitted as a separate
@@ -34,13 +35,14 @@ from odradek.protocol.codec.primitives import (
     TaggedSection,
 )
 from odradek.protocol.codec.schema import MessageStruct, field_specs
-from odradek.protocol.errors import ProtocolError
+from odradek.protocol.errors import MessageTooLarge, ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
 
 _STRUCT_CODES = {"l": "i", "L": "I"}
 """Maps construct's 32-bit format codes to the equivalent codes that the generated code uses."""
 
 BYTES_LIKE = (bytes, bytearray, memoryview)
+ERROR_FIELDS = ("error_code", "partition_error_code")
 
 
 def _fixed_format_code(subcon: Any) -> str | None:
@@ -156,6 +158,7 @@ class _DecoderGenerator(_SourceGenerator):
 
     def __init__(self) -> None:
         super().__init__(
+            MessageTooLarge=MessageTooLarge,
             ProtocolError=ProtocolError,
             new=object.__new__,
             unpack_from=unpack_from,
@@ -252,12 +255,18 @@ class _DecoderGenerator(_SourceGenerator):
     def _read_array(self, subcon: ArrayField, target: str) -> None:
         count = self._read_length(subcon)
         with self.block(f"if {count} > 0:"):
+            self._charge(f"{count} if {count} <= n - p else 0")
             with self.block(f"if {count} > n - p or {count} > {MAX_ARRAY_LENGTH}:"):
                 self.emit(f"raise ProtocolError(f'{target}: invalid array length {{{count}}}, {{n - p}} bytes left')")
             self._read_elements(subcon.element, count, target)
         with self.block(f"elif {count} == 0:"):
             self.emit(f"{target} = []")
         self._emit_null_branch(subcon, target)
+
+    def _charge(self, count: str) -> None:
+        self.emit(f"budget -= {count}")
+        with self.block("if budget < 0:"):
+            self.emit("raise MessageTooLarge('too many elements')")
 
     def _read_elements(self, element: Any, count: str, target: str) -> None:
         if isinstance(element, FormatField):
@@ -317,6 +326,7 @@ class _DecoderGenerator(_SourceGenerator):
         with self.block(f"if {count}:"):
             found, after, tag, end = map(self.new_name, ("found", "after", "tag", "end"))
             self.emit(f"{found}, {after} = read_tags(b, p - 1, n)")
+            self._charge(f"len({found})")
             if section.fields:
                 with self.block(f"for {tag}, p, {end} in {found}:"):
                     self._read_known_tags(section, instance, tag, end)
@@ -331,13 +341,13 @@ class _DecoderGenerator(_SourceGenerator):
 
 
 def compile_decoder(struct: MessageStruct) -> Any:
-    """Generate `decode(b, p, n, view)`, which takes a buffer, start, end and a memoryview of the buffer."""
+    """Generate `decode(b, p, n, view, budget)`, in which `view` is a memoryview of the buffer."""
     generator = _DecoderGenerator()
     generator.read(struct, "message")
     with generator.block("if p > n:"):
         generator.emit("raise ProtocolError('truncated message')")
     generator.emit("return message")
-    text = "def decode(b, p, n, view):\n" + "\n".join(generator.lines) + "\n"
+    text = "def decode(b, p, n, view, budget):\n" + "\n".join(generator.lines) + "\n"
     exec(compile(text, f"<decoder of {struct.message_type.__name__}>", "exec"), generator.scope)
     return generator.scope["decode"]
 
@@ -365,7 +375,7 @@ def encode_tagged_fields(fields: list[tuple[int, bytes]]) -> bytes:
 class _EncoderGenerator(_SourceGenerator):
     """Builds the source code of one encoder and its tagged field helpers."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_incremental: bool) -> None:
         super().__init__(
             BYTES_LIKE=BYTES_LIKE,
             pack=pack,
@@ -373,6 +383,7 @@ class _EncoderGenerator(_SourceGenerator):
             encode_compact_string_length=encode_compact_string_length,
             encode_tagged_fields=encode_tagged_fields,
         )
+        self._is_incremental = is_incremental
         self.tag_encoder_sources: list[str] = []
 
     @contextmanager
@@ -488,6 +499,8 @@ class _EncoderGenerator(_SourceGenerator):
             item = self.new_name("item")
             with self.block(f"for {item} in {items}:"):
                 self.write(subcon.element, item)
+                if self._is_incremental:
+                    self.emit("yield")
 
     def _write_nullable_struct(self, subcon: NullableStruct, value: str) -> None:
         struct = self.new_name("o")
@@ -502,6 +515,9 @@ class _EncoderGenerator(_SourceGenerator):
             instance = self.new_name("o")
             self.emit(f"{instance} = {value}")
             value = instance
+        for name in ERROR_FIELDS:
+            if self._is_incremental and name in field_specs(struct.message_type):
+                self.emit(f"if {value}.{name}: codes[{value}.{name}] = codes.get({value}.{name}, 0) + 1")
         for subcon in struct.subcon.subcons:
             if not isinstance(subcon.subcon, TaggedSection):
                 self.write(subcon.subcon, f"{value}.{subcon.name}")
@@ -531,13 +547,13 @@ class _EncoderGenerator(_SourceGenerator):
     def _emit_tag_encoder(self, field: TaggedField) -> str:
         """Emit a function that encodes one tagged field's payload and return its name."""
         name = self.new_name("tag")
-        saved = self.lines, self._depth, self._pending_fixed_fields
-        self.lines, self._depth, self._pending_fixed_fields = [], 1, []
+        saved = self.lines, self._depth, self._pending_fixed_fields, self._is_incremental
+        self.lines, self._depth, self._pending_fixed_fields, self._is_incremental = [], 1, [], False
         self.write(field.subcon, "value")
         self.flush()
         body = "\n".join(self.lines)
         self.tag_encoder_sources.append(f"def {name}(value):\n    out = bytearray()\n{body}\n    return out\n")
-        self.lines, self._depth, self._pending_fixed_fields = saved
+        self.lines, self._depth, self._pending_fixed_fields, self._is_incremental = saved
         return name
 
 
@@ -562,16 +578,20 @@ def _non_default_condition(value: str, subcon: Any, default: Any) -> str:
     return f"({' or '.join(parts)})"
 
 
-def compile_encoder(struct: MessageStruct) -> Any:
+def compile_encoder(struct: MessageStruct, *, is_incremental: bool = False) -> Any:
     """Generate `encode(message, out, chunks)`, which appends the encoded message to the bytearray `out`.
 
     At each Blob, the encoder appends the current bytearray and the Blob to `chunks` and starts a new bytearray. It
     returns the final bytearray, which is not in `chunks`.
+
+    An incremental encoder is a generator `encode(message, out, codes)` that yields after each array element other than
+    a number. It counts error codes in the dictionary `codes`, and does not support Blobs.
     """
-    generator = _EncoderGenerator()
+    generator = _EncoderGenerator(is_incremental=is_incremental)
     generator.write(struct, "message")
     generator.flush()
     body = "\n".join(generator.lines)
-    text = "\n".join([*generator.tag_encoder_sources, f"def encode(message, out, chunks):\n{body}\n    return out\n"])
+    parameter, end = ("codes", "yield") if is_incremental else ("chunks", "return out")
+    text = "\n".join([*generator.tag_encoder_sources, f"def encode(message, out, {parameter}):\n{body}\n    {end}\n"])
     exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), generator.scope)
     return generator.scope["encode"]

@@ -17,6 +17,10 @@ from odradek.protocol.records.varint import encode_uvarint
 
 MAX_ARRAY_LENGTH = 1_000_000
 """Longer arrays are rejected before any element is read."""
+UNLIMITED_ELEMENTS = 2**30 - 1
+"""The default limit on the elements of a message: its array elements and tagged fields, at any depth."""
+BYTES_PER_ELEMENT = 128
+"""A limit on elements also limits the data other than records, to this many bytes per allowed element."""
 MAX_TAGGED_FIELDS = 10_000
 MAX_STRING_BYTES = 0x7FFF
 """Compact strings have the same limit as strings with an int16 length."""

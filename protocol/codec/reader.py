@@ -8,13 +8,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.primitives import MAX_ARRAY_LENGTH, MAX_STRING_BYTES
-from odradek.protocol.errors import ProtocolError
+from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, MAX_ARRAY_LENGTH, MAX_STRING_BYTES
+from odradek.protocol.errors import MessageTooLarge, ProtocolError
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
 UUID_SIZE: Final = 16
+_MAX_FREE_STRING_BYTES: Final = 255
+"""Longer strings, which cannot be topic names, count as several elements."""
 _WINDOW_BYTES: Final = 448
 """Small enough for Python's small object allocator."""
 
@@ -29,11 +31,13 @@ class Reader:
         frame: The request.
         position: Position of the first field.
         is_flexible: Whether the version has compact lengths and tagged fields (KIP-482).
+        max_elements: Limit on array elements and tagged fields, above which MessageTooLarge is raised.
     """
 
-    __slots__ = ("_frame", "_size", "_window", "_window_start", "is_flexible", "position")
+    __slots__ = ("_elements_left", "_frame", "_size", "_window", "_window_start", "is_flexible", "position")
 
-    def __init__(self, frame: memoryview, position: int, is_flexible: bool) -> None:
+    def __init__(self, frame: memoryview, position: int, is_flexible: bool, max_elements: int) -> None:
+        self._elements_left = max_elements
         self._frame = frame
         self._size = len(frame)
         self._window = frame.tobytes() if self._size <= _WINDOW_BYTES else b""
@@ -53,6 +57,11 @@ class Reader:
         self._window = self._frame[start : start + max(size, _WINDOW_BYTES)].tobytes()
         self._window_start = start
         return 0
+
+    def _charge(self, count: int) -> None:
+        self._elements_left -= count
+        if self._elements_left < 0:
+            raise MessageTooLarge("too many elements")
 
     def _integer(self, size: i64) -> int:
         index: i64 = self._advance(size)
@@ -104,6 +113,8 @@ class Reader:
             return None
         if size > MAX_STRING_BYTES:
             raise ProtocolError(f"string length {size} exceeds the limit")
+        if size > _MAX_FREE_STRING_BYTES:
+            self._charge(size // BYTES_PER_ELEMENT)
         try:
             return self.raw(size).decode()
         except UnicodeDecodeError as error:
@@ -119,6 +130,8 @@ class Reader:
     def array_length(self) -> int:
         """Read the element count of an array that must not be null."""
         length = self.uvarint() - 1 if self.is_flexible else self.int32()
+        if length <= self._size - self.position:
+            self._charge(length)
         if not 0 <= length <= min(MAX_ARRAY_LENGTH, self._size - self.position):
             raise ProtocolError(f"invalid array length {length}")
         return length
@@ -145,4 +158,5 @@ class Reader:
             fields, self.position = read_tags(self._frame, self.position - 1, self._size)
         except IndexError as error:
             raise ProtocolError("truncated request") from error
+        self._charge(len(fields))
         return bool(fields)

@@ -7,13 +7,15 @@ A Blob is record data that is not in memory, such as a region of a segment file.
 read.
 """
 
+from collections.abc import Iterator
+from functools import cache
 from struct import error as StructError
 from typing import Any, TypeVar
 
 from odradek.protocol.codec.compiler import compile_decoder, compile_encoder
-from odradek.protocol.codec.primitives import Blob
+from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, UNLIMITED_ELEMENTS, Blob
 from odradek.protocol.codec.schema import build_struct
-from odradek.protocol.errors import ProtocolError
+from odradek.protocol.errors import MessageTooLarge, ProtocolError
 
 M = TypeVar("M")
 
@@ -24,7 +26,13 @@ _decoders: dict[tuple[type, int], Any] = {}
 _encoders: dict[tuple[type, int], Any] = {}
 
 
-def decode(message_type: type[M], version: int, data: bytes | bytearray | memoryview, pos: int = 0) -> M:
+def decode(
+    message_type: type[M],
+    version: int,
+    data: bytes | bytearray | memoryview,
+    pos: int = 0,
+    max_elements: int = UNLIMITED_ELEMENTS,
+) -> M:
     """Decode a message, ignoring any trailing bytes.
 
     Args:
@@ -32,20 +40,30 @@ def decode(message_type: type[M], version: int, data: bytes | bytearray | memory
         version: Schema version.
         data: Buffer that contains the message.
         pos: Position of the message in `data`.
+        max_elements: Limit on array elements and tagged fields. The size limit is BYTES_PER_ELEMENT times as much.
 
     Returns:
         The message. Bytes fields are copies; records fields are memoryviews of `data`.
 
     Raises:
+        MessageTooLarge: The message exceeds the limit, or `data` does and is malformed.
         ProtocolError: The data is malformed.
         ValueError: The message type has no such version.
     """
     decoder = _decoders.get((message_type, version)) or _compile_and_cache_decoder(message_type, version)
     view = memoryview(data)
     end = len(view)
+    is_clipped = end - pos > max_elements * BYTES_PER_ELEMENT
+    if is_clipped:
+        end = pos + max_elements * BYTES_PER_ELEMENT
+        view = view[:end]
     try:
-        message: M = decoder(bytes(view) if end < COPY_THRESHOLD_BYTES else view, pos, end, view)
-    except (IndexError, StructError, UnicodeDecodeError) as error:
+        message: M = decoder(bytes(view) if end < COPY_THRESHOLD_BYTES else view, pos, end, view, max_elements)
+    except (IndexError, StructError, UnicodeDecodeError, ProtocolError) as error:
+        if is_clipped:
+            raise MessageTooLarge(f"more than {end - pos} bytes") from None
+        if isinstance(error, ProtocolError):
+            raise
         raise ProtocolError(f"malformed {message_type.__name__} v{version}: {error}") from error
     return message
 
@@ -86,6 +104,28 @@ def encode_bytes(message: Any, version: int) -> bytes:
     out = encoder(message, bytearray(), chunks)
     assert not chunks, "a message that contains a Blob cannot be encoded as bytes"
     return bytes(out)
+
+
+def encode_incrementally(message: Any, version: int, out: bytearray, error_counts: dict[int, int]) -> Iterator[None]:
+    """Encode a message in small steps, between which the caller can check the time and the size.
+
+    Args:
+        message: Message to encode. It must not contain a Blob.
+        version: Schema version.
+        out: Receives the encoding.
+        error_counts: Incremented for each non-zero error code in the message.
+
+    Returns:
+        An iterator that encodes about one array element per step.
+    """
+    message_type: Any = type(message)
+    steps: Iterator[None] = _incremental_encoder(message_type, version)(message, out, error_counts)
+    return steps
+
+
+@cache
+def _incremental_encoder(message_type: type, version: int) -> Any:
+    return compile_encoder(_check_version_and_build_struct(message_type, version), is_incremental=True)
 
 
 def _compile_and_cache_decoder(message_type: type, version: int) -> Any:

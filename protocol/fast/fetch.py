@@ -9,6 +9,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Any, Final
 
+from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.fast.lengths import encode_length, encode_string
@@ -143,21 +144,25 @@ class FetchResult:
         self.node_endpoints: list[NodeEndpoint] = []
 
 
-def decode_fetch_request(frame: memoryview, position: int, version: int) -> FetchParams:
+def decode_fetch_request(
+    frame: memoryview, position: int, version: int, max_elements: int = UNLIMITED_ELEMENTS
+) -> FetchParams:
     """Decode a Fetch request body.
 
     Args:
         frame: Request frame.
         position: Position of the body in `frame`.
         version: Fetch API version.
+        max_elements: Limit on array elements and tagged fields.
 
     Returns:
         The request, which holds no reference to the frame.
 
     Raises:
+        MessageTooLarge: The request exceeds the limit.
         ProtocolError: The request is malformed.
     """
-    reader = Reader(frame, position, version >= FIRST_FLEXIBLE_VERSION)
+    reader = Reader(frame, position, version >= FIRST_FLEXIBLE_VERSION, max_elements)
     request = FetchParams(reader, version)
     has_tags = False
     for _ in range(reader.array_length()):
@@ -175,7 +180,7 @@ def decode_fetch_request(frame: memoryview, position: int, version: int) -> Fetc
     if version >= FIRST_VERSION_WITH_RACK_ID:
         reader.string()
     if reader.skip_tags() or has_tags:
-        decode(FetchRequest, version, frame, position)  # validates the tagged fields, which only replicas need
+        decode(FetchRequest, version, frame, position, max_elements)  # validates the tags, which only replicas need
     return request
 
 

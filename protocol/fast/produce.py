@@ -6,10 +6,13 @@ request fields, and the handler fills in the results. A response with errors is 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from struct import Struct
 from typing import Any, Final
 
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_collection
+from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.fast.lengths import encode_length, encode_string
 from odradek.protocol.headers import encode_response_frame
@@ -99,21 +102,25 @@ class ProduceCall:
         return [batch.error for batch in self.batches if batch.error is not None]
 
 
-def decode_produce_request(frame: memoryview, position: int, version: int) -> ProduceCall:
+def decode_produce_request(
+    frame: memoryview, position: int, version: int, max_elements: int = UNLIMITED_ELEMENTS
+) -> ProduceCall:
     """Decode the body of a Produce request, ignoring any trailing bytes.
 
     Args:
         frame: The request without its size prefix.
         position: Position of the body.
         version: API version.
+        max_elements: Limit on array elements and tagged fields.
 
     Returns:
         The request, whose records are views of `frame`.
 
     Raises:
+        MessageTooLarge: The request exceeds the limit.
         ProtocolError: The request is malformed.
     """
-    reader = Reader(frame, position, version >= _FLEXIBLE_SINCE)
+    reader = Reader(frame, position, version >= _FLEXIBLE_SINCE, max_elements)
     call = ProduceCall(reader.nullable_string(), reader.int16(), reader.int32())
     for _ in range(reader.array_length()):
         if version >= _TOPIC_IDS_SINCE:
@@ -152,7 +159,7 @@ def encode_produce_response(call: ProduceCall, version: int, correlation_id: int
         parts.append(encode_length(len(topic.batches), is_flexible))
         for batch in topic.batches:
             if batch.error is not None:
-                return encode_response_frame(_to_message(call), ApiKey.PRODUCE, version, correlation_id)
+                return encode_response_frame(to_produce_response(call), ApiKey.PRODUCE, version, correlation_id)
             fields = _pack_partition(batch.index, batch.base_offset, batch.log_append_time_ms, batch.log_start_offset)
             parts.append(fields if version >= _LOG_START_OFFSET_SINCE else fields[:-8])
             if version >= _RECORD_ERRORS_SINCE:
@@ -170,24 +177,27 @@ def collect_produce_error_codes(call: ProduceCall, codes: list[int]) -> None:
         codes.append(error.error_code)
 
 
-def _to_message(call: ProduceCall) -> ProduceResponse:
-    responses = [
-        TopicProduceResponse(
-            name=topic.name,
-            topic_id=topic.topic_id or bytes(UUID_SIZE),
-            partition_responses=[
-                batch.error
-                or PartitionProduceResponse(
-                    index=batch.index,
-                    base_offset=batch.base_offset,
-                    log_append_time_ms=batch.log_append_time_ms,
-                    log_start_offset=batch.log_start_offset,
-                )
-                for batch in topic.batches
-            ],
-        )
-        for topic in call.topics
-    ]
+def to_produce_response(call: ProduceCall) -> ProduceResponse:
+    """Convert a request's results for the declared codec."""
+    responses: Any = lazy_collection(_to_topic_response, call.topics)
     return ProduceResponse(
         responses=responses, throttle_time_ms=call.throttle_time_ms, node_endpoints=call.node_endpoints
+    )
+
+
+def _to_topic_response(topic: ProduceTopic) -> TopicProduceResponse:
+    partitions: Any = lazy_collection(_to_partition_response, topic.batches)
+    return TopicProduceResponse(
+        name=topic.name, topic_id=topic.topic_id or bytes(UUID_SIZE), partition_responses=partitions
+    )
+
+
+def _to_partition_response(batch: ProduceBatch) -> PartitionProduceResponse:
+    if batch.error is not None:  # the batches of a rejected request share one error
+        return batch.error if batch.error.index == batch.index else replace(batch.error, index=batch.index)
+    return PartitionProduceResponse(
+        index=batch.index,
+        base_offset=batch.base_offset,
+        log_append_time_ms=batch.log_append_time_ms,
+        log_start_offset=batch.log_start_offset,
     )

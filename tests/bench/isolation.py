@@ -14,9 +14,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from odradek.protocol.messages import REQUESTS
+from tests.bench import isolation_requests
 from tests.bench.kafka import process
 from tests.support import batches
 from tests.support.broker import BrokerProcess
@@ -118,6 +121,10 @@ def idle(run: Run) -> None:
 
 SCENARIOS = [
     Scenario("idle", idle),
+    *(Scenario(f"api-{key.name.lower()}", partial(isolation_requests.largest_requests, key)) for key in REQUESTS),
+    Scenario("amplification", isolation_requests.amplification),
+    Scenario("real-partitions", isolation_requests.real_partitions),
+    Scenario("many-topics", isolation_requests.many_topics),
 ]
 
 

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode, encode_bytes
-from odradek.protocol.error_counts import compile_error_collector
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.fast.fetch import (
     FetchResult,
@@ -196,10 +195,10 @@ def test_response_encoding_matches_codec(version: int, correlation_id: int, mess
     response.throttle_time_ms, response.node_endpoints = message.throttle_time_ms, message.node_endpoints
     body = encode_response_header(ApiKey.FETCH, version, correlation_id) + join_buffers(encode(message, version))
     assert join_buffers(encode_fetch_response(response, version, correlation_id)) == struct.pack(">i", len(body)) + body
-    codes, expected_codes = [], []
+    codes = []
     collect_fetch_error_codes(response, codes)
-    compile_error_collector(FetchResponse)(message, expected_codes)
-    assert codes == expected_codes
+    structs = [message, *(data for topic in message.responses for data in topic.partitions)]
+    assert codes == [entry.error_code for entry in structs if entry.error_code]
 
 
 def test_encoding_error_releases_regions() -> None:

@@ -6,10 +6,10 @@ import asyncio
 import inspect
 from typing import Any
 
-from odradek.broker.api.dispatcher import load_declared_codec
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.tasks import start_inline
+from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
 from odradek.protocol.messages import RESPONSES
@@ -33,9 +33,14 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
     """
     api_key, version = request.API_KEY, context.api_version
     route = next(route for route in api.routes() if route.api_key == api_key)
-    codec = route.codec or load_declared_codec(api_key)
+    codec = route.codec
     body = bytearray(encode_bytes(request, version))
-    result = route.handler(codec.decode(memoryview(body), 0, version), context)
+    decoded = (
+        codec.decode(memoryview(body), 0, version, UNLIMITED_ELEMENTS)
+        if codec
+        else decode(type(request), version, body)
+    )
+    result = route.handler(decoded, context)
     if inspect.isawaitable(result):
         is_done, result = start_inline(result)
         if not is_done:
@@ -45,6 +50,8 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
         result = await await_operation(result)
     if result is None:
         return None
+    if codec is None:
+        return decode(RESPONSES[api_key], version, encode_bytes(result, version))
     frame = b"".join(codec.encode(result, version, context.correlation_id))
     body_position = SIZE_PREFIX_BYTES + len(encode_response_header(api_key, version, context.correlation_id))
     return decode(RESPONSES[api_key], version, frame, body_position)

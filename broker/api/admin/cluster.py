@@ -23,8 +23,10 @@ from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_quorum import (
     DescribeQuorumRequest,
@@ -104,7 +106,7 @@ class ClusterAdminApi:
 
     async def update_features(self, request: UpdateFeaturesRequest, context: RequestContext) -> UpdateFeaturesResponse:
         """Update feature levels atomically."""
-        updates = [
+        updates = await collect(
             FeatureUpdate(
                 update.feature,
                 update.max_version_level,
@@ -113,17 +115,19 @@ class ClusterAdminApi:
                 else _to_upgrade_type(update.allow_downgrade),
             )
             for update in request.feature_updates
-        ]
+        )
         node_id = self._controller.voter.node_id
         try:
             await self._controller.execute(
-                lambda image: plan_update_features(image, updates, node_id), validate_only=request.validate_only
+                lambda image: plan_update_features(image, updates, node_id),
+                validate_only=request.validate_only,
+                size=len(updates),
             )
         except MetadataError as exc:
             return UpdateFeaturesResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         return UpdateFeaturesResponse(
             error_message=None,
-            results=[UpdatableFeatureResult(feature=update.name, error_message=None) for update in updates],
+            results=lazy_map(lambda update: UpdatableFeatureResult(feature=update.name, error_message=None), updates),
         )
 
     async def unregister_broker(
@@ -146,18 +150,18 @@ def _build_unknown_partition_response(request: DescribeQuorumRequest) -> Describ
     error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     return DescribeQuorumResponse(
         error_message=None,
-        topics=[
-            ResponseTopicData(
+        topics=lazy_map(
+            lambda topic: ResponseTopicData(
                 topic_name=topic.topic_name,
-                partitions=[
-                    ResponsePartitionData(
+                partitions=lazy_map(
+                    lambda partition: ResponsePartitionData(
                         partition_index=partition.partition_index,
                         error_code=error_code,
                         error_message=f"Only partition 0 of {CLUSTER_METADATA} has a quorum to describe.",
-                    )
-                    for partition in topic.partitions
-                ],
-            )
-            for topic in request.topics
-        ],
+                    ),
+                    topic.partitions,
+                ),
+            ),
+            request.topics,
+        ),
     )

@@ -24,7 +24,6 @@ See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 
@@ -42,6 +41,7 @@ from odradek.broker.metadata.image import (
 from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime import loggers
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.definition import AlterConfigOpType
 from odradek.config.describe import (
     TYPE_UNKNOWN,
@@ -54,6 +54,7 @@ from odradek.config.describe import (
 )
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import alter_configs, incremental_alter_configs
 from odradek.protocol.messages.alter_configs import AlterConfigsRequest, AlterConfigsResponse
@@ -109,13 +110,10 @@ class DescribeConfigsApi:
     async def describe_configs(
         self, request: DescribeConfigsRequest, context: RequestContext
     ) -> DescribeConfigsResponse:
-        """Describe each requested resource, yielding to the event loop between resources."""
-        results: list[DescribeConfigsResult] = []
-        for resource in request.resources:
-            if results:  # each resource blocks the event loop for a millisecond or more
-                await asyncio.sleep(0)
-            results.append(self._describe(resource, request, context))
-        return DescribeConfigsResponse(results=results)
+        """Describe each requested resource."""
+        return DescribeConfigsResponse(
+            results=lazy_map(lambda resource: self._describe(resource, request, context), request.resources)
+        )
 
     async def list_config_resources(
         self, request: ListConfigResourcesRequest, context: RequestContext
@@ -128,11 +126,11 @@ class DescribeConfigsApi:
         if not set(requested_types) <= set(RESOURCE_TYPES):
             return ListConfigResourcesResponse(error_code=ErrorCode.UNSUPPORTED_VERSION)
         return ListConfigResourcesResponse(
-            config_resources=[
+            config_resources=await collect(
                 ConfigResource(resource_name=name, resource_type=requested_type)
                 for requested_type in requested_types
                 for name in self._list_resource_names(requested_type)
-            ]
+            )
         )
 
     def _list_resource_names(self, requested_type: int) -> Iterable[str]:
@@ -151,7 +149,7 @@ class DescribeConfigsApi:
         )
         try:
             entries = self._get_config_entries(
-                resource.resource_type, resource.resource_name, resource.configuration_keys
+                resource.resource_type, resource.resource_name, dict.fromkeys(resource.configuration_keys or ()) or None
             )
         except MetadataError as exc:
             result.error_code = to_error_code(exc, context)
@@ -256,13 +254,13 @@ class AlterConfigsApi:
         resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
-                tuple(ConfigChange(config.name, config.value) for config in resource.configs),
+                tuple(await collect(ConfigChange(config.name, config.value) for config in resource.configs)),
                 replaces_all=True,
             )
-            for resource in request.resources
+            async for resource in sliced(request.resources)
         ]
         responses = []
-        for result in await self._alter(resource_changes, validate_only=request.validate_only):
+        async for result in sliced(await self._alter(resource_changes, validate_only=request.validate_only)):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -279,12 +277,16 @@ class AlterConfigsApi:
         resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
-                tuple(ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs),
+                tuple(
+                    await collect(
+                        ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs
+                    )
+                ),
             )
-            for resource in request.resources
+            async for resource in sliced(request.resources)
         ]
         responses = []
-        for result in await self._alter(resource_changes, validate_only=request.validate_only):
+        async for result in sliced(await self._alter(resource_changes, validate_only=request.validate_only)):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -309,15 +311,17 @@ class AlterConfigsApi:
                 await self._controller.alter_configs(persistent_changes, validate_only=validate_only)
             )
         except MetadataError as exc:
-            return [AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes]
-        return [
+            return await collect(
+                AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes
+            )
+        return await collect(
             AlterConfigResult(
                 resource_change.resource, self._alter_loggers(resource_change, validate_only=validate_only)
             )
             if _is_logger_change(resource_change)
             else next(controller_results)
             for resource_change in resource_changes
-        ]
+        )
 
     def _alter_loggers(self, resource_change: ResourceChange, *, validate_only: bool) -> MetadataError | None:
         """Apply log level changes atomically. Return the validation error, or None on success."""
@@ -325,7 +329,7 @@ class AlterConfigsApi:
             self._validate_logger_resource(resource_change)
         except MetadataError as exc:
             return exc
-        for change in () if validate_only else resource_change.changes:
+        for change in () if validate_only else {change.name: change for change in resource_change.changes}.values():
             if change.operation == AlterConfigOpType.SET and change.value is not None:
                 loggers.set_level(change.name, change.value)
             else:

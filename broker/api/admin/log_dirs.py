@@ -29,6 +29,7 @@ from typing import NamedTuple
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LONG_MAX
 from odradek.protocol.api_keys import ApiKey
@@ -93,7 +94,7 @@ class AlterLogDirsApi:
         """Start moving each partition to its requested log directory, in batches."""
         context.continues_after_disconnect = True
         topics: dict[str, AlterReplicaLogDirTopicResult] = {}
-        destinations = iter(_collect_destinations(request.dirs).items())
+        destinations = iter((await _collect_destinations(request.dirs)).items())
         while batch := list(islice(destinations, MOVE_BATCH_SIZE)):
             results = [AlterReplicaLogDirPartitionResult(partition_index=tp.partition) for tp, _ in batch]
             tasks = [
@@ -115,13 +116,14 @@ class AlterLogDirsApi:
             result.error_code = to_error_code(failure, context)
 
 
-def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
-    return {
-        TopicPartition(topic.name, partition_index): entry.path
+async def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
+    destinations = (
+        (TopicPartition(topic.name, partition_index), entry.path)
         for entry in dirs
         for topic in entry.topics
         for partition_index in topic.partitions
-    }
+    )
+    return {tp: path async for tp, path in sliced(destinations)}
 
 
 class _ReplicaLog(NamedTuple):

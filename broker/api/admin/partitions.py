@@ -45,6 +45,7 @@ from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
@@ -99,23 +100,23 @@ class DeleteRecordsApi:
         """Delete each partition's records before the requested offset."""
         deadline = asyncio.get_running_loop().time() + max(0, request.timeout_ms) / 1000
         accepted: list[tuple[Partition, DeleteRecordsPartitionResult]] = []
-        topics = []
-        for topic in request.topics:
+        topics, time_slice = [], TimeSlice()
+        async for topic in sliced(request.topics, time_slice):
             results = []
-            for requested in topic.partitions:
+            async for requested in sliced(topic.partitions, time_slice):
                 result = DeleteRecordsPartitionResult(
                     partition_index=requested.partition_index, low_watermark=NO_LOW_WATERMARK
                 )
                 results.append(result)
                 try:
                     accepted.append((await self._delete(topic.name, requested, deadline), result))
+                    context.continues_after_disconnect = True
                 except Exception as failure:
                     result.error_code = to_error_code(failure, context)
             topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
         if accepted:
-            context.continues_after_disconnect = True
             await self._checkpoint_log_start_offsets()
-        for partition, result in accepted:
+        async for partition, result in sliced(accepted):
             if partition.log.is_closed:  # the topic was deleted, or the checkpoint write failed
                 result.error_code = to_error_code(LogClosed(str(partition.tp)), context)
             else:
@@ -158,14 +159,16 @@ class ElectLeadersApi:
             return await self._elect_all_partitions(request, context)
         if not requested:
             return ElectLeadersResponse()
-        partitions = [
+        partitions = await collect(
             TopicPartition(topic.topic, partition_index) for topic in requested for partition_index in topic.partitions
-        ]
+        )
         try:
             election_type = parse_election_type(request.election_type)
-            results = await self._controller.execute(lambda image: plan_elections(image, election_type, partitions))
+            results = await self._controller.execute(
+                lambda image: plan_elections(image, election_type, partitions), size=len(partitions)
+            )
         except MetadataError as exc:
-            results = [ElectionResult(tp, exc) for tp in partitions]
+            results = await collect(ElectionResult(tp, exc) for tp in partitions)
             response = ElectLeadersResponse(error_code=to_error_code(exc, context))
         else:
             response = ElectLeadersResponse()
@@ -173,9 +176,11 @@ class ElectLeadersApi:
         response.replica_election_results = [
             ReplicaElectionResult(
                 topic=topic.topic,
-                partition_result=[_build_election_result(next(result_iter), context) for _ in topic.partitions],
+                partition_result=await collect(
+                    _build_election_result(next(result_iter), context) for _ in topic.partitions
+                ),
             )
-            for topic in requested
+            async for topic in sliced(requested)
         ]
         return response
 
@@ -185,12 +190,13 @@ class ElectLeadersApi:
         try:
             election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
-                lambda image: plan_elections(image, election_type, list(all_partitions(image)))
+                lambda image: plan_elections(image, election_type, list(all_partitions(image))),
+                size=sum(len(topic.partitions) for topic in self._controller.image.topics_by_id.values()),
             )
         except MetadataError as exc:
             return ElectLeadersResponse(error_code=to_error_code(exc, context))
         topics: dict[str, ReplicaElectionResult] = {}
-        for result in results:
+        async for result in sliced(results):
             name = result.partition.topic
             topic = topics.setdefault(name, ReplicaElectionResult(topic=name))
             if not isinstance(result.error, ElectionNotNeeded):
@@ -233,13 +239,13 @@ class ReassignmentsApi:
         """Start or cancel partition reassignments."""
         if not request.topics:
             return AlterPartitionReassignmentsResponse(error_message="")
-        reassignments = [
+        reassignments = await collect(
             Reassignment(
                 topic.name, requested.partition_index, None if requested.replicas is None else tuple(requested.replicas)
             )
             for topic in request.topics
             for requested in topic.partitions
-        ]
+        )
         allow_replication_factor_change = request.allow_replication_factor_change
         response = AlterPartitionReassignmentsResponse(
             allow_replication_factor_change=allow_replication_factor_change, error_message=None
@@ -256,12 +262,12 @@ class ReassignmentsApi:
         response.responses = [
             ReassignableTopicResponse(
                 name=topic.name,
-                partitions=[
+                partitions=await collect(
                     _build_reassignment_result(requested.partition_index, next(results), context)
                     for requested in topic.partitions
-                ],
+                ),
             )
-            for topic in request.topics
+            async for topic in sliced(request.topics)
         ]
         return response
 

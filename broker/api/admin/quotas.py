@@ -30,7 +30,9 @@ from odradek.broker.metadata.controller.quotas import (
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
     AlterClientQuotasResponse,
@@ -69,18 +71,18 @@ class ClientQuotasApi:
         self, request: DescribeClientQuotasRequest, context: RequestContext
     ) -> DescribeClientQuotasResponse:
         """List the entities that a filter matches, with their quotas."""
-        filters = [
+        filters = await collect(
             QuotaFilter(component.entity_type, component.match_type, component.match)
             for component in request.components
-        ]
+        )
         try:
-            entries = [
+            entries = await collect(
                 EntryData(
                     entity=[EntityData(entity_type=entity_type, entity_name=name) for entity_type, name in entity],
                     values=[ValueData(key=key, value=value) for key, value in sorted(values.items())],
                 )
                 for entity, values in describe_quotas(self._image(), filters, strict=request.strict)
-            ]
+            )
         except MetadataError as exc:
             return DescribeClientQuotasResponse(
                 error_code=to_error_code(exc, context), error_message=str(exc), entries=None
@@ -94,27 +96,30 @@ class ClientQuotasApi:
         alterations = [
             QuotaAlteration(
                 quota_entity({part.entity_type: part.entity_name for part in entry.entity}),
-                tuple(QuotaChange(op.key, None if op.remove else op.value) for op in entry.ops),
+                tuple(await collect(QuotaChange(op.key, None if op.remove else op.value) for op in entry.ops)),
             )
-            for entry in request.entries
+            async for entry in sliced(request.entries)
         ]
         unresolvable_hosts = await _find_unresolvable_hosts(alteration.entity for alteration in alterations)
         try:
             results = await self._controller.execute(
                 lambda image: plan_alter_quotas(image, alterations, unresolvable_hosts),
                 validate_only=request.validate_only,
+                size=sum(1 + len(entry.entity) + len(entry.ops) for entry in request.entries),
             )
         except MetadataError as exc:
-            results = [
+            results = await collect(
                 QuotaResult(entity, exc) for entity in dict.fromkeys(alteration.entity for alteration in alterations)
-            ]
-        return AlterClientQuotasResponse(entries=[_build_response_entry(result, context) for result in results])
+            )
+        return AlterClientQuotasResponse(
+            entries=lazy_map(lambda result: _build_response_entry(result, context), results)
+        )
 
 
 def _build_response_entry(result: QuotaResult, context: RequestContext) -> ResponseEntryData:
     response_entry = ResponseEntryData(
         error_message=None,
-        entity=[ResponseEntityData(entity_type=entity_type, entity_name=name) for entity_type, name in result.entity],
+        entity=lazy_map(lambda part: ResponseEntityData(entity_type=part[0], entity_name=part[1]), result.entity),
     )
     if result.error is not None:
         response_entry.error_code, response_entry.error_message = (
@@ -127,7 +132,7 @@ def _build_response_entry(result: QuotaResult, context: RequestContext) -> Respo
 async def _find_unresolvable_hosts(entities: Iterable[QuotaEntity]) -> set[str]:
     """Return the names of the `ip` quota entities that are neither IP addresses nor resolvable host names."""
     names = {name for entity in entities for entity_type, name in entity if entity_type == IP and name}
-    return {name for name in names if not _is_ip_address(name) and not await _is_resolvable(name)}
+    return {name async for name in sliced(names) if not _is_ip_address(name) and not await _is_resolvable(name)}
 
 
 def _is_ip_address(name: str) -> bool:

@@ -39,7 +39,9 @@ from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.messages.alter_user_scram_credentials import (
     AlterUserScramCredentialsRequest,
     AlterUserScramCredentialsResponse,
@@ -92,10 +94,10 @@ class ScramCredentialsApi:
         users = None if request.users is None else [user.name for user in request.users]
         return DescribeUserScramCredentialsResponse(
             error_message=None,
-            results=[
+            results=await collect(
                 _build_describe_credentials_result(result, context)
                 for result in describe_credentials(self._image(), users)
-            ],
+            ),
         )
 
     async def alter_user_scram_credentials(
@@ -103,17 +105,20 @@ class ScramCredentialsApi:
     ) -> AlterUserScramCredentialsResponse:
         """Set and delete credentials."""
         deletions = [(entry.name, entry.mechanism) for entry in request.deletions]
-        upsertions = [
+        upsertions = await collect(
             Upsertion(entry.name, entry.mechanism, entry.iterations, bytes(entry.salt), bytes(entry.salted_password))
             for entry in request.upsertions
-        ]
+        )
         try:
-            results = await self._controller.execute(lambda image: plan_alter_credentials(image, deletions, upsertions))
+            results = await self._controller.execute(
+                lambda image: plan_alter_credentials(image, deletions, upsertions),
+                size=len(deletions) + len(upsertions),
+            )
         except MetadataError as exc:
             users = dict.fromkeys([user for user, _ in deletions] + [entry.user for entry in upsertions])
-            results = [AlterCredentialResult(user, exc) for user in users]
+            results = await collect(AlterCredentialResult(user, exc) for user in users)
         return AlterUserScramCredentialsResponse(
-            results=[_build_alter_credentials_result(result, context) for result in results]
+            results=lazy_map(lambda result: _build_alter_credentials_result(result, context), results)
         )
 
 
@@ -193,7 +198,7 @@ class AclsApi:
             request.permission_type,
         )
         resources: dict[tuple[int, str, int], DescribeAclsResource] = {}
-        for acl in find_acls(self._image(), acl_filter):
+        async for acl in sliced(find_acls(self._image(), acl_filter)):
             resource_type, name, pattern_type = acl[:3]
             resource = resources.setdefault(
                 (resource_type, name, pattern_type),
@@ -211,7 +216,7 @@ class AclsApi:
 
     async def create_acls(self, request: CreateAclsRequest, context: RequestContext) -> CreateAclsResponse:
         """Create ACLs. Each creation succeeds or fails independently."""
-        acls = [
+        acls = await collect(
             Acl(
                 creation.resource_type,
                 creation.resource_name,
@@ -222,18 +227,20 @@ class AclsApi:
                 creation.permission_type,
             )
             for creation in request.creations
-        ]
+        )
         errors: list[MetadataError | None]
         try:
             self._require_authorizer()
-            errors = await self._controller.execute(lambda image: plan_create_acls(image, acls, self._new_acl_id))
+            errors = await self._controller.execute(
+                lambda image: plan_create_acls(image, acls, self._new_acl_id), size=len(acls)
+            )
         except MetadataError as exc:
             errors = [exc] * len(acls)
-        return CreateAclsResponse(results=[_build_creation_result(error, context) for error in errors])
+        return CreateAclsResponse(results=lazy_map(lambda error: _build_creation_result(error, context), errors))
 
     async def delete_acls(self, request: DeleteAclsRequest, context: RequestContext) -> DeleteAclsResponse:
         """Delete the ACLs that match the filters."""
-        filters = [
+        filters = await collect(
             AclFilter(
                 acl_filter.resource_type_filter,
                 acl_filter.resource_name_filter,
@@ -244,13 +251,17 @@ class AclsApi:
                 acl_filter.permission_type,
             )
             for acl_filter in request.filters
-        ]
+        )
         try:
             self._require_authorizer()
-            results = await self._controller.execute(lambda image: plan_delete_acls(image, filters))
+            results = await self._controller.execute(
+                lambda image: plan_delete_acls(image, filters), size=len(filters) * (1 + len(self._image().access.acls))
+            )
         except MetadataError as exc:
             results = [AclDeleteResult(error=exc)] * len(filters)
-        return DeleteAclsResponse(filter_results=[_build_filter_result(result, context) for result in results])
+        return DeleteAclsResponse(
+            filter_results=lazy_map(lambda result: _build_filter_result(result, context), results)
+        )
 
     def _require_authorizer(self) -> None:
         if not self._has_authorizer:
@@ -268,8 +279,8 @@ def _build_filter_result(result: AclDeleteResult, context: RequestContext) -> De
         return DeleteAclsFilterResult(error_code=to_error_code(result.error, context), error_message=str(result.error))
     return DeleteAclsFilterResult(
         error_message=None,
-        matching_acls=[
-            DeleteAclsMatchingAcl(
+        matching_acls=lazy_map(
+            lambda acl: DeleteAclsMatchingAcl(
                 error_message=None,
                 resource_type=acl.resource_type,
                 resource_name=acl.resource_name,
@@ -278,7 +289,7 @@ def _build_filter_result(result: AclDeleteResult, context: RequestContext) -> De
                 host=acl.host,
                 operation=acl.operation,
                 permission_type=acl.permission_type,
-            )
-            for acl in result.deleted
-        ],
+            ),
+            result.deleted,
+        ),
     )

@@ -25,8 +25,10 @@ from odradek.broker.metadata.controller.result import ChargeMutationQuota, unlim
 from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopic, TopicToDelete
 from odradek.broker.metadata.errors import MetadataError, TopicDeletionDisabled
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.describe import ConfigEntry
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_partitions import (
     CreatePartitionsRequest,
@@ -78,21 +80,21 @@ class TopicsApi:
         """Create topics, or only validate the request if validate_only is set."""
         try:
             results = await self._controller.create_topics(
-                [_to_new_topic(topic) for topic in request.topics],
+                await collect(_to_new_topic(topic) for topic in request.topics),
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_VERSION_WITH_STRICT_QUOTA),
             )
         except MetadataError as exc:
             names = dict.fromkeys(topic.name for topic in request.topics)
-            results = [CreateTopicResult(name, error=exc) for name in names]
-        return CreateTopicsResponse(topics=[self._build_create_result(result, context) for result in results])
+            results = await collect(CreateTopicResult(name, error=exc) for name in names)
+        return CreateTopicsResponse(topics=lazy_map(lambda result: self._build_create_result(result, context), results))
 
     async def delete_topics(self, request: DeleteTopicsRequest, context: RequestContext) -> DeleteTopicsResponse:
         """Delete topics by name or, from v6 on, by id."""
         if context.api_version >= FIRST_DELETE_VERSION_WITH_TOPIC_IDS:
-            topics_to_delete = [TopicToDelete(topic.name, topic.topic_id) for topic in request.topics]
+            topics_to_delete = await collect(TopicToDelete(topic.name, topic.topic_id) for topic in request.topics)
         else:
-            topics_to_delete = [TopicToDelete(name) for name in request.topic_names]
+            topics_to_delete = await collect(TopicToDelete(name) for name in request.topic_names)
         try:
             results = await self._controller.delete_topics(
                 topics_to_delete, charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA)
@@ -105,15 +107,15 @@ class TopicsApi:
             ):
                 code = ErrorCode.INVALID_REQUEST
             return DeleteTopicsResponse(
-                responses=[
-                    DeletableTopicResult(
+                responses=lazy_map(
+                    lambda entry: DeletableTopicResult(
                         name=entry.name, topic_id=entry.topic_id, error_code=code, error_message=message
-                    )
-                    for entry in topics_to_delete
-                ]
+                    ),
+                    topics_to_delete,
+                )
             )
         responses = []
-        for result in results:
+        async for result in sliced(results):
             code, message = _to_code_and_message(result.error, context)
             responses.append(
                 DeletableTopicResult(name=result.name, topic_id=result.topic_id, error_code=code, error_message=message)
@@ -124,7 +126,7 @@ class TopicsApi:
         self, request: CreatePartitionsRequest, context: RequestContext
     ) -> CreatePartitionsResponse:
         """Add partitions to topics, or only validate the request if validate_only is set."""
-        requested = [
+        requested = await collect(
             NewPartitions(
                 topic.name,
                 topic.count,
@@ -133,7 +135,7 @@ class TopicsApi:
                 else tuple(tuple(assignment.broker_ids) for assignment in topic.assignments),
             )
             for topic in request.topics
-        ]
+        )
         try:
             results = await self._controller.create_partitions(
                 requested,
@@ -144,7 +146,7 @@ class TopicsApi:
         except MetadataError as exc:
             errors = {topic.name: exc for topic in request.topics}
         responses = []
-        for name, error in errors.items():
+        async for name, error in sliced(errors.items()):
             code, message = _to_code_and_message(error, context)
             responses.append(CreatePartitionsTopicResult(name=name, error_code=code, error_message=message))
         return CreatePartitionsResponse(results=responses)

@@ -27,7 +27,9 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import (
     ListOffsetsPartition,
@@ -108,14 +110,14 @@ class ListOffsetsApi:
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
         occurrences = Counter(
-            (topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions
+            await collect((topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions)
         )
         timeout_ms = request.timeout_ms if request.timeout_ms > 0 else DEFAULT_TIMEOUT_MS
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
-        topics = []
-        for topic in request.topics:
+        topics, time_slice = [], TimeSlice()
+        async for topic in sliced(request.topics, time_slice):
             partition_responses = []
-            for entry in topic.partitions:
+            async for entry in sliced(topic.partitions, time_slice):
                 partition_response = ListOffsetsPartitionResponse(
                     partition_index=entry.partition_index, timestamp=-1, offset=-1, leader_epoch=-1
                 )
@@ -187,15 +189,15 @@ class ListOffsetsApi:
     ) -> OffsetForLeaderEpochResponse:
         """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
         return OffsetForLeaderEpochResponse(
-            topics=[
-                OffsetForLeaderTopicResult(
+            topics=lazy_map(
+                lambda topic: OffsetForLeaderTopicResult(
                     topic=topic.topic,
-                    partitions=[
-                        self._get_epoch_end_offset(topic.topic, requested, context) for requested in topic.partitions
-                    ],
-                )
-                for topic in request.topics
-            ]
+                    partitions=lazy_map(
+                        lambda requested: self._get_epoch_end_offset(topic.topic, requested, context), topic.partitions
+                    ),
+                ),
+                request.topics,
+            )
         )
 
     def _get_epoch_end_offset(

@@ -17,7 +17,9 @@ from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_groups import DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse
 from odradek.protocol.messages.describe_groups import (
@@ -64,7 +66,7 @@ class GroupAdminApi:
                     group_state=group.state.value,
                     group_type=group.group_type,
                 )
-                for group in self._coordinator.groups()
+                async for group in sliced(self._coordinator.groups())
                 if (not states or group.state.value.lower() in states) and (not types or group.group_type in types)
             ]
         except CoordinatorError as exc:
@@ -73,12 +75,14 @@ class GroupAdminApi:
 
     async def describe_groups(self, request: DescribeGroupsRequest, context: RequestContext) -> DescribeGroupsResponse:
         """Describe groups and their members, in request order."""
-        groups = [self._describe(group_id, context.api_version) for group_id in request.groups]
-        if request.include_authorized_operations:
-            for description in groups:
-                if description.error_code == ErrorCode.NONE:
-                    description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
-        return DescribeGroupsResponse(groups=groups)
+
+        def describe(group_id: str) -> DescribedGroup:
+            description = self._describe(group_id, context.api_version)
+            if request.include_authorized_operations and description.error_code == ErrorCode.NONE:
+                description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
+            return description
+
+        return DescribeGroupsResponse(groups=lazy_map(describe, request.groups))
 
     def _describe(self, group_id: str, version: int) -> DescribedGroup:
         try:
@@ -102,7 +106,9 @@ class GroupAdminApi:
         """Delete groups that have no members."""
         codes = await self._coordinator.delete_groups(request.groups_names)
         return DeleteGroupsResponse(
-            results=[DeletableGroupResult(group_id=group_id, error_code=code) for group_id, code in codes.items()]
+            results=lazy_map(
+                lambda group_id: DeletableGroupResult(group_id=group_id, error_code=codes[group_id]), codes
+            )
         )
 
 

@@ -25,7 +25,9 @@ from odradek.broker.coordinator.group.classic.requests import (
 )
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.heartbeat import HeartbeatRequest, HeartbeatResponse
 from odradek.protocol.messages.join_group import JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember
@@ -108,7 +110,9 @@ class ClassicGroupApi:
         """Remove one or more members from a group."""
         is_batched = context.api_version >= FIRST_BATCHED_LEAVE_VERSION
         if is_batched:
-            leaving_members = [LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members]
+            leaving_members = await collect(
+                LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members
+            )
         else:
             leaving_members = [LeavingMember(request.member_id)]
         try:
@@ -118,12 +122,12 @@ class ClassicGroupApi:
         if not is_batched:
             return LeaveGroupResponse(error_code=results[0].error)
         return LeaveGroupResponse(
-            members=[
-                MemberResponse(
+            members=lazy_map(
+                lambda result: MemberResponse(
                     member_id=result.member_id, group_instance_id=result.group_instance_id, error_code=result.error
-                )
-                for result in results
-            ]
+                ),
+                results,
+            )
         )
 
 

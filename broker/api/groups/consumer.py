@@ -14,6 +14,7 @@ See Kafka's KafkaApis and GroupCoordinatorService.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.api.groups.admin import GROUP_AUTHORIZED_OPERATIONS
@@ -30,8 +31,10 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.features import GROUP_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import sliced
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import consumer_group_heartbeat
 from odradek.protocol.messages.consumer_group_describe import (
@@ -89,7 +92,7 @@ class ConsumerGroupApi:
         if not self._is_protocol_enabled or not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
-        heartbeat_request = _to_heartbeat_request(request, context)
+        heartbeat_request = await _to_heartbeat_request(request, context)
         try:
             validate_heartbeat(
                 heartbeat_request,
@@ -124,12 +127,14 @@ class ConsumerGroupApi:
         self, request: ConsumerGroupDescribeRequest, context: RequestContext
     ) -> ConsumerGroupDescribeResponse:
         """Describe groups and their members, in request order."""
-        groups = [self._describe(group_id) for group_id in request.group_ids]
-        if request.include_authorized_operations:
-            for description in groups:
-                if description.error_code == ErrorCode.NONE:
-                    description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
-        return ConsumerGroupDescribeResponse(groups=groups)
+
+        def describe(group_id: str) -> DescribedGroup:
+            description = self._describe(group_id)
+            if request.include_authorized_operations and description.error_code == ErrorCode.NONE:
+                description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
+            return description
+
+        return ConsumerGroupDescribeResponse(groups=lazy_map(describe, request.group_ids))
 
     def _describe(self, group_id: str) -> DescribedGroup:
         if not self._is_group_version_enabled():
@@ -152,10 +157,12 @@ class ConsumerGroupApi:
             group_epoch=group.epoch,
             assignment_epoch=group.assignment_epoch,
             assignor_name=assignor,
-            members=[self._describe_member(group, member) for member in group.members.values()],
+            members=lazy_map(
+                partial(self._describe_member, dict(group.target_assignments)), list(group.members.values())
+            ),
         )
 
-    def _describe_member(self, group: ConsumerGroup, member: ConsumerGroupMember) -> Member:
+    def _describe_member(self, targets: dict[str, MemberAssignment], member: ConsumerGroupMember) -> Member:
         return Member(
             member_id=member.member_id,
             instance_id=member.instance_id,
@@ -166,9 +173,7 @@ class ConsumerGroupApi:
             subscribed_topic_names=sorted(member.topic_names),
             subscribed_topic_regex=member.topic_regex,
             assignment=self._describe_assignment(merge_assignments((member.assigned, member.pending_revocation))),
-            target_assignment=self._describe_assignment(
-                group.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT)
-            ),
+            target_assignment=self._describe_assignment(targets.get(member.member_id, EMPTY_ASSIGNMENT)),
             member_type=CONSUMER_MEMBER_TYPE if member.classic_info is None else CLASSIC_MEMBER_TYPE,
         )
 
@@ -184,7 +189,9 @@ class ConsumerGroupApi:
         )
 
 
-def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: RequestContext) -> ConsumerHeartbeatRequest:
+async def _to_heartbeat_request(
+    request: ConsumerGroupHeartbeatRequest, context: RequestContext
+) -> ConsumerHeartbeatRequest:
     names = request.subscribed_topic_names
     timeout_ms = request.rebalance_timeout_ms
     return ConsumerHeartbeatRequest(
@@ -197,16 +204,16 @@ def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: Reque
         topic_names=None if names is None else frozenset(names),
         topic_regex=request.subscribed_topic_regex,
         server_assignor=request.server_assignor,
-        owned_partitions=_to_owned_partitions(request.topic_partitions),
+        owned_partitions=await _to_owned_partitions(request.topic_partitions),
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
     )
 
 
-def _to_owned_partitions(topics: Sequence[RequestTopicPartitions] | None) -> MemberAssignment | None:
+async def _to_owned_partitions(topics: Sequence[RequestTopicPartitions] | None) -> MemberAssignment | None:
     if topics is None:
         return None
-    owned: dict[bytes, frozenset[int]] = {}
-    for topic in topics:
-        owned[topic.topic_id] = owned.get(topic.topic_id, frozenset()).union(topic.partitions)
-    return owned
+    owned: dict[bytes, list[int]] = {}
+    async for topic in sliced(topics):
+        owned.setdefault(topic.topic_id, []).extend(topic.partitions)
+    return {topic_id: frozenset(partitions) async for topic_id, partitions in sliced(owned.items())}

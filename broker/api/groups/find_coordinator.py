@@ -15,6 +15,7 @@ from typing import Protocol
 
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordinatorRequest, FindCoordinatorResponse
 
@@ -61,10 +62,10 @@ class FindCoordinatorApi:
             supported_types = f"{GROUP_KEY_TYPE} (a group) and {TRANSACTION_KEY_TYPE} (a transactional id)"
             message = f"Key type {request.key_type} is not supported. Supported types are {supported_types}."
         if context.api_version >= FIRST_BATCHED_VERSION:
-            coordinators = [
-                self._describe_coordinator(key, request.key_type, error, message, context)
-                for key in request.coordinator_keys
-            ]
+            coordinators = lazy_map(
+                lambda key: self._describe_coordinator(key, request.key_type, error, message, context),
+                request.coordinator_keys,
+            )
             return FindCoordinatorResponse(coordinators=coordinators)
         coordinator = self._describe_coordinator(request.key, request.key_type, error, message, context)
         return FindCoordinatorResponse(

@@ -32,7 +32,8 @@ See KIP-496, KIP-709, KIP-848 and Kafka's KafkaApis and OffsetMetadataManager.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from odradek.broker.api.errors import lookup_error_code
@@ -48,7 +49,9 @@ from odradek.broker.coordinator.group.shard import NO_RETENTION_TIME, CommitRequ
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.offset_commit import (
     OffsetCommitRequest,
@@ -147,22 +150,26 @@ class GroupOffsetsApi:
         entries: list[OffsetCommitEntry] = []
         # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[OffsetCommitResponsePartition] = []
-        topics = [
-            self._prepare_topic_commit(topic, context.api_version, entries, pending_responses)
-            for topic in request.topics
-        ]
+        topics, time_slice = [], TimeSlice()
+        for topic in request.topics:
+            topics.append(
+                await self._prepare_topic_commit(topic, context.api_version, entries, pending_responses, time_slice)
+            )
+            if time_slice.step():
+                await asyncio.sleep(0)
         if entries:
             codes = await self._commit(request, context.api_version, entries)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
         return OffsetCommitResponse(topics=topics)
 
-    def _prepare_topic_commit(
+    async def _prepare_topic_commit(
         self,
         requested: OffsetCommitRequestTopic,
         version: int,
         entries: list[OffsetCommitEntry],
         pending_responses: list[OffsetCommitResponsePartition],
+        time_slice: TimeSlice,
     ) -> OffsetCommitResponseTopic:
         """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
         image = self._image()
@@ -176,6 +183,8 @@ class GroupOffsetsApi:
         partition_count = 0 if topic is None else len(topic.partitions)
         partition_responses: list[OffsetCommitResponsePartition] = []
         for partition in requested.partitions:
+            if time_slice.step():
+                await asyncio.sleep(0)
             partition_index = partition.partition_index
             partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
             partition_responses.append(partition_response)
@@ -221,7 +230,7 @@ class GroupOffsetsApi:
             return _build_single_group_response(request, fetched, version)
         groups = []
         groups_with_all_topics_fetched: set[str] = set()
-        for group in request.groups:
+        async for group in sliced(request.groups):
             if group.topics is None:
                 # Skip repeats. Otherwise a small request could ask for all of a group's offsets so often that the
                 # response exhausts memory.
@@ -242,23 +251,23 @@ class GroupOffsetsApi:
         return OffsetFetchResponseGroup(
             group_id=requested.group_id,
             error_code=fetched.error,
-            topics=[
-                OffsetFetchResponseTopics(
+            topics=lazy_starmap(
+                lambda topic, error: OffsetFetchResponseTopics(
                     name=topic.topic,
                     topic_id=topic.topic_id,
-                    partitions=[
-                        OffsetFetchResponsePartitions(
+                    partitions=lazy_map(
+                        lambda partition_result: OffsetFetchResponsePartitions(
                             partition_index=partition_result.partition,
                             committed_offset=partition_result.offset,
                             committed_leader_epoch=partition_result.leader_epoch,
                             metadata=partition_result.metadata,
                             error_code=_get_partition_error(partition_result, error),
-                        )
-                        for partition_result in topic.partitions
-                    ],
-                )
-                for topic, error in fetched.topics
-            ],
+                        ),
+                        topic.partitions,
+                    ),
+                ),
+                fetched.topics,
+            ),
         )
 
     async def _fetch_by_topic_name(
@@ -267,45 +276,45 @@ class GroupOffsetsApi:
         queries = None
         if topics is not None:
             existing_topics = self._image().topics_by_name
-            queries = [
+            queries = await collect(
                 OffsetFetchTopicQuery(t.name, _get_topic_id(existing_topics.get(t.name)), t.partition_indexes)
                 for t in topics
-            ]
+            )
         try:
             fetched = await self._fetch(requester, queries, require_stable)
         except CoordinatorError as exc:
             return _GroupFetchResult(lookup_error_code(exc), [])
-        return _GroupFetchResult(ErrorCode.NONE, [(topic, ErrorCode.NONE) for topic in fetched])
+        return _GroupFetchResult(ErrorCode.NONE, lazy_map(lambda topic: (topic, ErrorCode.NONE), fetched))
 
     async def _fetch_by_topic_id(
         self, requester: _Requester, topics: Sequence[OffsetFetchRequestTopics] | None, require_stable: bool
     ) -> _GroupFetchResult:
         if topics is None:
             all_offsets = await self._fetch_by_topic_name(requester, None, require_stable)
-            return all_offsets._replace(topics=self._resolve_topic_ids(all_offsets.topics))
+            return all_offsets._replace(topics=await self._resolve_topic_ids(all_offsets.topics))
         existing_topics = self._image().topics_by_id
-        queries = [
+        queries = await collect(
             OffsetFetchTopicQuery(topic.name, topic.topic_id, request_topic.partition_indexes)
             for request_topic in topics
             if (topic := existing_topics.get(request_topic.topic_id)) is not None
-        ]
+        )
         try:
             fetched = iter(await self._fetch(requester, queries, require_stable))
         except CoordinatorError as exc:
             return _GroupFetchResult(lookup_error_code(exc), [])
         return _GroupFetchResult(
             ErrorCode.NONE,
-            [
+            await collect(
                 (next(fetched), ErrorCode.NONE)
                 if request_topic.topic_id in existing_topics
                 else _build_unknown_topic_result(request_topic)
                 for request_topic in topics
-            ],
+            ),
         )
 
     async def _fetch(
         self, requester: _Requester, topics: Sequence[OffsetFetchTopicQuery] | None, require_stable: bool
-    ) -> list[OffsetFetchTopicResult]:
+    ) -> Collection[OffsetFetchTopicResult]:
         return await self._coordinator.fetch_offsets(
             requester.group_id,
             topics,
@@ -314,13 +323,13 @@ class GroupOffsetsApi:
             member_epoch=requester.member_epoch,
         )
 
-    def _resolve_topic_ids(
+    async def _resolve_topic_ids(
         self, topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
     ) -> list[tuple[OffsetFetchTopicResult, ErrorCode]]:
         """Fill in current topic ids, omitting topics that were deleted or recreated since the commit."""
         existing_topics = self._image().topics_by_name
         resolved: list[tuple[OffsetFetchTopicResult, ErrorCode]] = []
-        for topic, error in topics:
+        async for topic, error in sliced(topics):
             current = existing_topics.get(topic.topic)
             if current is not None and topic.topic_id in (ZERO_UUID, current.topic_id):
                 resolved.append((topic._replace(topic_id=current.topic_id), error))
@@ -349,7 +358,7 @@ def _get_topic_id(topic: TopicImage | None) -> bytes:
 
 
 def _build_unknown_topic_result(requested: OffsetFetchRequestTopics) -> tuple[OffsetFetchTopicResult, ErrorCode]:
-    partitions = [OffsetFetchPartitionResult(partition) for partition in requested.partition_indexes]
+    partitions = lazy_map(OffsetFetchPartitionResult, requested.partition_indexes)
     return OffsetFetchTopicResult(requested.name, requested.topic_id, partitions), ErrorCode.UNKNOWN_TOPIC_ID
 
 
@@ -363,40 +372,40 @@ def _build_single_group_response(
     """Build a pre-v8 response. v1 has no top-level error, so a group error is set on each partition."""
     if fetched.error is not ErrorCode.NONE and version < FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR:
         return OffsetFetchResponse(
-            topics=[
-                OffsetFetchResponseTopic(
+            topics=lazy_map(
+                lambda topic: OffsetFetchResponseTopic(
                     name=topic.name,
-                    partitions=[
-                        OffsetFetchResponsePartition(
+                    partitions=lazy_map(
+                        lambda partition: OffsetFetchResponsePartition(
                             partition_index=partition,
                             committed_offset=NO_OFFSET,
                             metadata="",
                             error_code=fetched.error,
-                        )
-                        for partition in topic.partition_indexes
-                    ],
-                )
-                for topic in request.topics or ()
-            ]
+                        ),
+                        topic.partition_indexes,
+                    ),
+                ),
+                request.topics or (),
+            )
         )
     return OffsetFetchResponse(
         error_code=fetched.error,
-        topics=[
-            OffsetFetchResponseTopic(
+        topics=lazy_starmap(
+            lambda topic, error: OffsetFetchResponseTopic(
                 name=topic.topic,
-                partitions=[
-                    OffsetFetchResponsePartition(
+                partitions=lazy_map(
+                    lambda partition_result: OffsetFetchResponsePartition(
                         partition_index=partition_result.partition,
                         committed_offset=partition_result.offset,
                         committed_leader_epoch=partition_result.leader_epoch,
                         metadata=partition_result.metadata,
                         error_code=_get_partition_error(partition_result, error),
-                    )
-                    for partition_result in topic.partitions
-                ],
-            )
-            for topic, error in fetched.topics
-        ],
+                    ),
+                    topic.partitions,
+                ),
+            ),
+            fetched.topics,
+        ),
     )
 
 
@@ -423,7 +432,11 @@ class TxnOffsetCommitApi:
         entries: list[OffsetCommitEntry] = []
         # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[TxnOffsetCommitResponsePartition] = []
-        topics = [self._prepare_topic_commit(topic, entries, pending_responses) for topic in request.topics]
+        topics, time_slice = [], TimeSlice()
+        for topic in request.topics:
+            topics.append(await self._prepare_topic_commit(topic, entries, pending_responses, time_slice))
+            if time_slice.step():
+                await asyncio.sleep(0)
         if entries:
             context.continues_after_disconnect = True
             codes = await self._commit(request, context.api_version, entries)
@@ -431,16 +444,19 @@ class TxnOffsetCommitApi:
                 partition_response.error_code = code
         return TxnOffsetCommitResponse(topics=topics)
 
-    def _prepare_topic_commit(
+    async def _prepare_topic_commit(
         self,
         requested: TxnOffsetCommitRequestTopic,
         entries: list[OffsetCommitEntry],
         pending_responses: list[TxnOffsetCommitResponsePartition],
+        time_slice: TimeSlice,
     ) -> TxnOffsetCommitResponseTopic:
         """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
         topic = self._image().topics_by_name.get(requested.name)
         partition_responses: list[TxnOffsetCommitResponsePartition] = []
         for partition in requested.partitions:
+            if time_slice.step():
+                await asyncio.sleep(0)
             partition_response = TxnOffsetCommitResponsePartition(partition_index=partition.partition_index)
             partition_responses.append(partition_response)
             if topic is None or not 0 <= partition.partition_index < len(topic.partitions):
@@ -504,26 +520,26 @@ class OffsetDeleteApi:
         """Delete offsets of partitions that no member of the group subscribes to."""
         image = self._image()
         topics = [topic for topic in request.topics if topic.partitions]
-        requested = [(topic.name, entry.partition_index) for topic in topics for entry in topic.partitions]
-        existing = [tp for tp in requested if image.partition(TopicPartition(*tp)) is not None]
+        requested = await collect((topic.name, entry.partition_index) for topic in topics for entry in topic.partitions)
+        existing = [tp async for tp in sliced(requested) if image.partition(TopicPartition(*tp)) is not None]
         try:
             codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
         except CoordinatorError as exc:
             return OffsetDeleteResponse(error_code=lookup_error_code(exc))
         return OffsetDeleteResponse(
-            topics=[
-                OffsetDeleteResponseTopic(
+            topics=lazy_map(
+                lambda topic: OffsetDeleteResponseTopic(
                     name=topic.name,
-                    partitions=[
-                        OffsetDeleteResponsePartition(
+                    partitions=lazy_map(
+                        lambda entry: OffsetDeleteResponsePartition(
                             partition_index=entry.partition_index,
                             error_code=codes.get(
                                 (topic.name, entry.partition_index), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                             ),
-                        )
-                        for entry in topic.partitions
-                    ],
-                )
-                for topic in topics
-            ]
+                        ),
+                        topic.partitions,
+                    ),
+                ),
+                topics,
+            )
         )

@@ -50,6 +50,7 @@ from odradek.protocol.fast.produce import (
     collect_produce_error_codes,
     decode_produce_request,
     encode_produce_response,
+    to_produce_response,
 )
 from odradek.protocol.messages.produce import (
     BatchIndexAndErrorMessage,
@@ -73,6 +74,9 @@ MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
 MIN_OFFLOADED_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
+
+BATCHES_PER_STEP: Final = 2048
+"""A request with more batches yields to the event loop while its partitions are resolved and verified."""
 
 ProduceResult = ProduceCall | DelayedProduce | None
 """The request with its results, an operation that delivers it later, or None for acks=0."""
@@ -158,7 +162,9 @@ class ProduceApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        codec = RouteCodec(decode_produce_request, encode_produce_response, collect_produce_error_codes)
+        codec = RouteCodec(
+            decode_produce_request, encode_produce_response, collect_produce_error_codes, to_produce_response
+        )
         return (Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, reject_below_version=3, is_pipelined=True),)
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
@@ -168,7 +174,9 @@ class ProduceApi:
             The result, or a coroutine if an append has to wait. Always creating one would slow small requests by 10%.
         """
         context.continues_after_disconnect = True
-        progress = _Progress(call, context, self._resolve_partitions(call, context))
+        if len(call.batches) > BATCHES_PER_STEP and context.owns_frame:
+            return self._produce_in_steps(call, context)
+        progress = _Progress(call, context, self._resolve_partitions(call, context, call.batches))
         if call.transactional_id is not None:
             self._plan_verification(progress)
         if progress.wait is None:
@@ -176,6 +184,23 @@ class ProduceApi:
         if progress.wait is None and progress.position == len(progress.appends):
             return self._finish(progress)
         return self._resume(progress)
+
+    async def _produce_in_steps(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
+        appends: list[_Append] = []
+        for start in range(0, len(call.batches), BATCHES_PER_STEP):
+            step = _Progress(
+                call, context, self._resolve_partitions(call, context, call.batches[start : start + BATCHES_PER_STEP])
+            )
+            if call.transactional_id is not None:
+                self._plan_verification(step)
+            if call.batches[0].error is not None and call.batches[0].error is call.batches[-1].error:
+                return self._finish(step)  # the whole request was rejected
+            wait, step.wait = step.wait, None
+            if wait is not None:
+                await wait()
+            appends += step.appends
+            await asyncio.sleep(0)
+        return await self._resume(_Progress(call, context, appends))
 
     def _advance(self, progress: _Progress) -> bool:
         """Append batches until all are done, one has to wait or the time slice ends. Return True in the last case."""
@@ -251,13 +276,15 @@ class ProduceApi:
             return DelayedProduce(self._purgatory, call, pending, partial(self._set_exception, call, context))
         return call
 
-    def _resolve_partitions(self, call: ProduceCall, context: RequestContext) -> list[_Append]:
+    def _resolve_partitions(
+        self, call: ProduceCall, context: RequestContext, batches: list[ProduceBatch]
+    ) -> list[_Append]:
         """Return the batches that may be appended, and record an error for each of the others."""
         if not -1 <= call.acks <= 1:
             message = f"acks must be -1 (all), 0 or 1, but it is {call.acks}."
             return _reject_request(call, ErrorCode.INVALID_REQUIRED_ACKS, message)
         appends: list[_Append] = []
-        for batch in call.batches:
+        for batch in batches:
             records, batch.records = batch.records, None  # a delayed response must not keep the frame alive
             if call.transactional_id is None and records is not None and is_transactional(records):
                 message = "A request with transactional batches must specify a transactional id."
@@ -415,8 +442,9 @@ def _is_worth_offloading(append: _Append) -> bool:
 
 def _reject_request(call: ProduceCall, code: ErrorCode, message: str) -> list[_Append]:
     """Fail every batch, and return no appends."""
+    error = PartitionProduceResponse(error_code=code, error_message=message, base_offset=-1)
     for batch in call.batches:
-        _set_error(batch, code, message)
+        batch.error = error
     return []
 
 

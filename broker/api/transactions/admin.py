@@ -28,7 +28,9 @@ from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter
+from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import list_transactions
 from odradek.protocol.messages.describe_producers import (
@@ -83,7 +85,7 @@ class TransactionAdminApi:
         self, request: DescribeTransactionsRequest, context: RequestContext
     ) -> DescribeTransactionsResponse:
         """Describe the transaction state of each transactional id."""
-        states = [self._describe(transactional_id) for transactional_id in request.transactional_ids]
+        states = lazy_map(self._describe, request.transactional_ids)
         return DescribeTransactionsResponse(transaction_states=states)
 
     def _describe(self, transactional_id: str) -> TransactionState:
@@ -114,16 +116,14 @@ class TransactionAdminApi:
             request.duration_filter,
         )
         try:
-            states = [
-                list_transactions.TransactionState(
+            states = lazy_map(
+                lambda entry: list_transactions.TransactionState(
                     transactional_id=entry.transactional_id,
                     producer_id=entry.transaction.producer_id,
                     transaction_state=entry.transaction.state.label,
-                )
-                for entry in await self._coordinator.list_transactions(
-                    transaction_filter, request.transactional_id_pattern or ""
-                )
-            ]
+                ),
+                await self._coordinator.list_transactions(transaction_filter, request.transactional_id_pattern or ""),
+            )
         except CoordinatorError as exc:
             return ListTransactionsResponse(error_code=lookup_error_code(exc))
         return ListTransactionsResponse(
@@ -157,19 +157,19 @@ class PartitionTransactionsApi:
     ) -> DescribeProducersResponse:
         """Return the active producers of each requested partition."""
         requested: dict[str, dict[int, None]] = {}
-        for topic in request.topics:
+        async for topic in sliced(request.topics):
             requested.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
         return DescribeProducersResponse(
-            topics=[
-                TopicResponse(
+            topics=lazy_starmap(
+                lambda name, partition_indexes: TopicResponse(
                     name=name,
-                    partitions=[
-                        self._describe_partition_producers(name, partition_index, context)
-                        for partition_index in partition_indexes
-                    ],
-                )
-                for name, partition_indexes in requested.items()
-            ]
+                    partitions=lazy_map(
+                        lambda partition_index: self._describe_partition_producers(name, partition_index, context),
+                        partition_indexes,
+                    ),
+                ),
+                requested.items(),
+            )
         )
 
     def _describe_partition_producers(
@@ -179,7 +179,7 @@ class PartitionTransactionsApi:
             check_topic_name(topic)
             partition = self._partitions.get(topic, partition_index)
             partition.ensure_leader()
-            producers = [_to_producer_state(entry) for entry in partition.log.active_producers()]
+            producers = lazy_map(_to_producer_state, list(partition.log.active_producers()))
         except Exception as failure:
             code = to_error_code(failure, context)
             return PartitionResponse(
@@ -196,7 +196,7 @@ class PartitionTransactionsApi:
         context.continues_after_disconnect = True
         codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
         marker_count = 0
-        for marker in request.markers:
+        async for marker in sliced(request.markers):
             partition_codes = codes_by_producer_id.setdefault(marker.producer_id, {})
             for topic in marker.topics:
                 for partition_index in topic.partition_indexes:
@@ -207,8 +207,8 @@ class PartitionTransactionsApi:
                         await asyncio.sleep(0)
         return WriteTxnMarkersResponse(
             markers=[
-                WritableTxnMarkerResult(producer_id=producer_id, topics=_group_results_by_topic(partition_codes))
-                for producer_id, partition_codes in codes_by_producer_id.items()
+                WritableTxnMarkerResult(producer_id=producer_id, topics=await _group_results_by_topic(partition_codes))
+                async for producer_id, partition_codes in sliced(codes_by_producer_id.items())
             ]
         )
 
@@ -246,10 +246,12 @@ def _to_producer_state(entry: ProducerStateEntry) -> ProducerState:
     )
 
 
-def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
+async def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
     topics: dict[str, list[WritableTxnMarkerPartitionResult]] = {}
-    for (topic, partition_index), code in codes.items():
+    async for (topic, partition_index), code in sliced(codes.items()):
         topics.setdefault(topic, []).append(
             WritableTxnMarkerPartitionResult(partition_index=partition_index, error_code=code)
         )
-    return [WritableTxnMarkerTopicResult(name=name, partitions=partitions) for name, partitions in topics.items()]
+    return lazy_starmap(
+        lambda name, partitions: WritableTxnMarkerTopicResult(name=name, partitions=partitions), topics.items()
+    )

@@ -18,7 +18,6 @@ See KIP-98, KIP-588, KIP-890 and Kafka's KafkaApis and TransactionCoordinator.ha
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 from odradek.broker.api.errors import lookup_error_code
@@ -30,7 +29,9 @@ from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManage
 from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_offsets_to_txn import AddOffsetsToTxnRequest, AddOffsetsToTxnResponse
 from odradek.protocol.messages.add_partitions_to_txn import (
@@ -50,9 +51,6 @@ from odradek.storage.types import TopicPartition
 FIRST_VERSION_WITH_PRODUCER_FENCED = 2
 FIRST_BATCHED_ADD_PARTITIONS_VERSION = 4
 FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP = 5
-
-TRANSACTIONS_PER_YIELD = 64
-"""Transactions to process before yielding to the event loop, even if none had to wait for the disk."""
 
 FIRST_INIT_VERSION_WITH_PRODUCER_FENCED = 4
 
@@ -93,13 +91,11 @@ class TransactionsApi:
         version = context.api_version
         if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION:
             results = []
-            for count, transaction in enumerate(request.transactions, start=1):
-                topic_results = _build_topic_results(await self._add_or_verify(transaction, version))
+            async for transaction in sliced(request.transactions):
+                topic_results = await _build_topic_results(await self._add_or_verify(transaction, version))
                 results.append(
                     AddPartitionsToTxnResult(transactional_id=transaction.transactional_id, topic_results=topic_results)
                 )
-                if not count % TRANSACTIONS_PER_YIELD:
-                    await asyncio.sleep(0)
             return AddPartitionsToTxnResponse(results_by_transaction=results)
         single_transaction = AddPartitionsToTxnTransaction(
             transactional_id=request.v3_and_below_transactional_id,
@@ -109,16 +105,21 @@ class TransactionsApi:
             topics=request.v3_and_below_topics,
         )
         return AddPartitionsToTxnResponse(
-            results_by_topic_v3_and_below=_build_topic_results(await self._add_or_verify(single_transaction, version))
+            results_by_topic_v3_and_below=await _build_topic_results(
+                await self._add_or_verify(single_transaction, version)
+            )
         )
 
     async def _add_or_verify(
         self, transaction: AddPartitionsToTxnTransaction, version: int
     ) -> dict[TopicPartition, ErrorCode]:
-        partitions = _collect_partitions(transaction.topics)
-        unknown_partition_errors = self._find_unknown_partitions(partitions)
+        partitions = await _collect_partitions(transaction.topics)
+        unknown_partition_errors = await self._find_unknown_partitions(partitions)
         if unknown_partition_errors:
-            return {tp: unknown_partition_errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) for tp in partitions}
+            return {
+                tp: unknown_partition_errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED)
+                async for tp in sliced(partitions)
+            }
         if transaction.verify_only:
             return await self._coordinator.verify(
                 transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
@@ -136,9 +137,11 @@ class TransactionsApi:
             return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
         return dict.fromkeys(partitions, ErrorCode.NONE)
 
-    def _find_unknown_partitions(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
+    async def _find_unknown_partitions(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
         image = self._image()
-        return {tp: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION for tp in partitions if image.partition(tp) is None}
+        return {
+            tp: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION async for tp in sliced(partitions) if image.partition(tp) is None
+        }
 
     async def add_offsets_to_txn(
         self, request: AddOffsetsToTxnRequest, context: RequestContext
@@ -191,23 +194,25 @@ def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_w
     return code
 
 
-def _collect_partitions(topics: Sequence[AddPartitionsToTxnTopic]) -> list[TopicPartition]:
+async def _collect_partitions(topics: Sequence[AddPartitionsToTxnTopic]) -> list[TopicPartition]:
     """Return the distinct requested partitions in request order."""
     return list(
         dict.fromkeys(
-            TopicPartition(topic.name, partition_index) for topic in topics for partition_index in topic.partitions
+            await collect(
+                TopicPartition(topic.name, partition_index) for topic in topics for partition_index in topic.partitions
+            )
         )
     )
 
 
-def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPartitionsToTxnTopicResult]:
+async def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPartitionsToTxnTopicResult]:
     by_topic: dict[str, list[AddPartitionsToTxnPartitionResult]] = {}
-    for (topic, partition_index), code in codes.items():
+    async for (topic, partition_index), code in sliced(codes.items()):
         result = AddPartitionsToTxnPartitionResult(partition_index=partition_index, partition_error_code=code)
         by_topic.setdefault(topic, []).append(result)
-    return [
-        AddPartitionsToTxnTopicResult(name=topic, results_by_partition=results) for topic, results in by_topic.items()
-    ]
+    return lazy_starmap(
+        lambda topic, results: AddPartitionsToTxnTopicResult(name=topic, results_by_partition=results), by_topic.items()
+    )
 
 
 class InitProducerIdApi:

@@ -20,16 +20,23 @@ from odradek.protocol.stored.framing import encode_versioned
 
 CONSUMER_PROTOCOL_TYPE = "consumer"
 
+MAX_PAYLOAD_ELEMENTS = 120_000
+"""A payload with more topics and partitions is treated as malformed, because it is decoded on the event loop."""
+
 _VERSION_SIZE = 2
 
 
-def parse_subscribed_topics(metadata: bytes) -> frozenset[str] | None:
-    """Return the topics in a serialized subscription, or None if it is malformed."""
+def parse_subscribed_topics(*subscriptions: bytes) -> frozenset[str] | None:
+    """Return the topics in serialized subscriptions, or None if one is malformed or they are too large together."""
+    topics: list[str] = []
     try:
-        subscription = decode(ConsumerProtocolSubscription, 0, metadata, _VERSION_SIZE)
+        for metadata in set(subscriptions):
+            topics += decode(
+                ConsumerProtocolSubscription, 0, metadata, _VERSION_SIZE, MAX_PAYLOAD_ELEMENTS - len(topics)
+            ).topics
     except ProtocolError:
         return None
-    return frozenset(subscription.topics)
+    return frozenset(topics)
 
 
 def parse_subscription(metadata: bytes) -> ConsumerProtocolSubscription:
@@ -38,7 +45,7 @@ def parse_subscription(metadata: bytes) -> ConsumerProtocolSubscription:
     Raises:
         ProtocolError: The subscription is malformed.
     """
-    return decode(ConsumerProtocolSubscription, _parse_version(metadata), metadata, _VERSION_SIZE)
+    return decode(ConsumerProtocolSubscription, _parse_version(metadata), metadata, _VERSION_SIZE, MAX_PAYLOAD_ELEMENTS)
 
 
 def parse_assignment(data: bytes) -> ConsumerProtocolAssignment:
@@ -53,7 +60,7 @@ def parse_assignment(data: bytes) -> ConsumerProtocolAssignment:
     Raises:
         ProtocolError: The assignment is malformed.
     """
-    return decode(ConsumerProtocolAssignment, _parse_version(data), data, _VERSION_SIZE)
+    return decode(ConsumerProtocolAssignment, _parse_version(data), data, _VERSION_SIZE, MAX_PAYLOAD_ELEMENTS)
 
 
 def serialize_assignment(partitions: Mapping[str, Sequence[int]], *, subscription: bytes) -> bytes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -49,13 +49,14 @@ from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, Grou
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner, TransactionalWrite
+from odradek.broker.coordinator.runtime.runtime import MAX_CHUNK_RECORDS, TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.builders import build_per_group_config
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
@@ -63,6 +64,11 @@ from odradek.storage.env.clock import Rng
 from odradek.storage.types import TopicPartition
 
 R = TypeVar("R")
+T = TypeVar("T")
+
+MAX_CHUNK_KEY_BYTES = 4 * 1024 * 1024
+"""Limits the chunks of a group with a very long id, which every record repeats."""
+GROUPS_PER_DELETION = 200
 
 NO_LEADER_EPOCH = -1
 
@@ -352,9 +358,15 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(group_id)
         if self.is_internal_topic_missing:
-            return [LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving]
+            return await collect(
+                LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving
+            )
         partition = self.partition_for(group_id)
-        return await self._runtime.execute(partition, lambda shard: shard.leave(group_id, leaving))
+        return await _run_in_chunks(
+            group_id,
+            leaving,
+            lambda chunk: self._runtime.execute(partition, lambda shard: shard.leave(group_id, chunk)),
+        )
 
     async def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
         """Handle ConsumerGroupHeartbeat. A joining member creates the group if necessary.
@@ -397,6 +409,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The group or member fails validation.
         """
+        if len(request.entries) > _chunk_size(request.group_id):
+            return await _run_in_chunks(
+                request.group_id, request.entries, lambda chunk: self.commit_offsets(request._replace(entries=chunk))
+            )
         if request.generation_id < 0:
             partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
@@ -422,6 +438,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             TransactionVerificationFailed: The transaction could not be verified.
             CoordinatorError: The group or member fails validation.
         """
+        if len(request.entries) > _chunk_size(request.group_id):
+            return await _run_in_chunks(
+                request.group_id,
+                request.entries,
+                lambda chunk: self.commit_transactional_offsets(request._replace(entries=chunk), producer),
+            )
         _validate_group_id(request.group_id)
         partition = await self._ensure_topic_and_get_partition(request.group_id)
         self._runtime.get_shard(partition)
@@ -460,7 +482,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         require_stable: bool,
         member_id: str | None = None,
         member_epoch: int = -1,
-    ) -> list[OffsetFetchTopicResult]:
+    ) -> Collection[OffsetFetchTopicResult]:
         """Handle OffsetFetch for one group.
 
         Args:
@@ -480,7 +502,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return OffsetMetadataManager().fetch(group_id, topics or (), require_stable=False)
         partition = self.partition_for(group_id)
 
-        def fetch(shard: GroupCoordinatorShard) -> list[OffsetFetchTopicResult]:
+        def fetch(shard: GroupCoordinatorShard) -> Collection[OffsetFetchTopicResult]:
             consumer_group = shard.consumer_groups.get(group_id)
             if consumer_group is not None:
                 consumer_group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
@@ -509,7 +531,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(group_id)
         partition = self.partition_for(group_id)
-        return await self._runtime.execute(partition, lambda shard: shard.delete_offsets(group_id, partitions))
+        return await _run_in_chunks(
+            group_id,
+            partitions,
+            lambda chunk: self._runtime.execute(partition, lambda shard: shard.delete_offsets(group_id, chunk)),
+        )
 
     def on_topics_deleted(self, topics: Iterable[str]) -> None:
         """Delete the offsets of deleted topics in every group."""
@@ -564,8 +590,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Iterate over all groups.
 
         Returns:
-            An iterator over the classic and consumer groups (not copies). The caller must consume it before yielding to
-            the event loop, because requests add and remove groups.
+            An iterator over the classic and consumer groups (not copies). The caller may yield to the event loop.
 
         Raises:
             CoordinatorLoadInProgress: At least one partition is still loading.
@@ -575,7 +600,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if self._runtime.is_loading:
             raise CoordinatorLoadInProgress
         for shard in self.shards():
-            yield from shard.all_groups()
+            yield from list(shard.all_groups())
 
     def shards(self) -> list[GroupCoordinatorShard]:
         """Return the active shards, so that a caller can scan the groups one shard at a time."""
@@ -596,10 +621,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if not self._partition_count:
             return codes
         by_partition: dict[int, list[str]] = {}
-        for group_id in codes:
+        async for group_id in sliced(codes):
             by_partition.setdefault(partition_for(group_id, self._partition_count), []).append(group_id)
         for partition, partition_group_ids in by_partition.items():
-            codes.update(await self._delete_groups_in_partition(partition, partition_group_ids))
+            for start in range(0, len(partition_group_ids), GROUPS_PER_DELETION):
+                chunk = partition_group_ids[start : start + GROUPS_PER_DELETION]
+                codes.update(await self._delete_groups_in_partition(partition, chunk))
+                if len(codes) > 1:
+                    await asyncio.sleep(0)
         return codes
 
     async def _delete_groups_in_partition(self, partition: int, group_ids: list[str]) -> dict[str, ErrorCode]:
@@ -607,6 +636,22 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return await self._runtime.execute(partition, lambda shard: shard.delete_groups(group_ids))
         except CoordinatorError as error:
             return dict.fromkeys(group_ids, self._to_error_code(error))
+
+
+def _chunk_size(group_id: str) -> int:
+    return min(MAX_CHUNK_RECORDS, MAX_CHUNK_KEY_BYTES // (len(group_id) + 1))
+
+
+async def _run_in_chunks(
+    group_id: str, items: Sequence[T], run: Callable[[Sequence[T]], Awaitable[list[R]]]
+) -> list[R]:
+    """Split a request into operations that each block the event loop briefly. A failure keeps the earlier ones."""
+    size = _chunk_size(group_id)
+    results = await run(items[:size])
+    for start in range(size, len(items), size):
+        await asyncio.sleep(0)
+        results += await run(items[start : start + size])
+    return results
 
 
 def _validate_group_id(group_id: str) -> None:

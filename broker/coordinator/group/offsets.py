@@ -11,13 +11,14 @@ Mirrors Kafka's OffsetMetadataManager.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.records import NO_TIMESTAMP, CommittedOffset, OffsetKey, offset_tombstone
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
 
 NO_OFFSET = -1
@@ -47,7 +48,7 @@ class OffsetFetchTopicResult(NamedTuple):
 
     topic: str
     topic_id: bytes
-    partitions: list[OffsetFetchPartitionResult]
+    partitions: Collection[OffsetFetchPartitionResult]
 
 
 class OffsetFetchTopicQuery(NamedTuple):
@@ -95,41 +96,34 @@ class OffsetMetadataManager:
         return any(key in self._pending_by_producer.get(producer_id, ()) for producer_id in producer_ids)
 
     def fetch(
-        self, group_id: str, topics: Iterable[OffsetFetchTopicQuery], *, require_stable: bool
-    ) -> list[OffsetFetchTopicResult]:
+        self, group_id: str, topics: Sequence[OffsetFetchTopicQuery], *, require_stable: bool
+    ) -> Collection[OffsetFetchTopicResult]:
         """Return the committed offsets of the given partitions, in request order."""
-        group_offsets = self._offsets_by_group.get(group_id, _EMPTY_TOPICS)
-        return [
-            OffsetFetchTopicResult(
-                requested.topic,
-                requested.topic_id,
-                [
-                    self._partition_result(
-                        OffsetKey(group_id, requested.topic, partition),
-                        _filter_by_topic_id(group_offsets.get(requested.topic, {}).get(partition), requested.topic_id),
-                        require_stable=require_stable,
-                    )
-                    for partition in requested.partitions
-                ],
-            )
-            for requested in topics
-        ]
+        return lazy_collection(lambda query: self._fetch_topic(group_id, query, query.topic_id, require_stable), topics)
 
-    def fetch_all(self, group_id: str, *, require_stable: bool) -> list[OffsetFetchTopicResult]:
+    def fetch_all(self, group_id: str, *, require_stable: bool) -> Collection[OffsetFetchTopicResult]:
         """Return all committed offsets of a group, sorted by topic and partition."""
-        return [
-            OffsetFetchTopicResult(
-                topic,
-                _find_topic_id(partitions),
-                [
-                    self._partition_result(
-                        OffsetKey(group_id, topic, partition), partitions[partition], require_stable=require_stable
-                    )
-                    for partition in sorted(partitions)
-                ],
+        topics = dict(self._offsets_by_group.get(group_id, _EMPTY_TOPICS))
+
+        def fetch_topic(topic: str) -> OffsetFetchTopicResult:
+            query = OffsetFetchTopicQuery(topic, ZERO_UUID, sorted(topics[topic]))
+            return self._fetch_topic(group_id, query, _find_topic_id(topics[topic]), require_stable)
+
+        return lazy_collection(fetch_topic, sorted(topics))
+
+    def _fetch_topic(
+        self, group_id: str, query: OffsetFetchTopicQuery, topic_id: bytes, require_stable: bool
+    ) -> OffsetFetchTopicResult:
+        """The offsets of a long query are read later, while the response is encoded."""
+
+        def fetch_partition(partition: int) -> OffsetFetchPartitionResult:
+            committed = self.get_group_offsets(group_id).get(query.topic, {}).get(partition)
+            key = OffsetKey(group_id, query.topic, partition)
+            return self._partition_result(
+                key, _filter_by_topic_id(committed, query.topic_id), require_stable=require_stable
             )
-            for topic, partitions in sorted(self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items())
-        ]
+
+        return OffsetFetchTopicResult(query.topic, topic_id, lazy_collection(fetch_partition, query.partitions))
 
     def _partition_result(
         self, key: OffsetKey, committed: CommittedOffset | None, *, require_stable: bool

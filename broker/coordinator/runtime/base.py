@@ -113,7 +113,7 @@ class Coordinator(ABC, Generic[S]):
         """
         if self._is_closed or not self._partition_count:
             return False
-        return partition_for(key, self._partition_count) in self._runtime.partitions()
+        return partition_for(key, self._partition_count) in self._runtime
 
     async def ensure_topic(self) -> bool:
         """Create the internal topic if necessary.

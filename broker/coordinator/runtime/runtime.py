@@ -60,6 +60,9 @@ RECORD_OVERHEAD_BYTES = 32
 MAX_SHARED_BATCH_BYTES = 256 * 1024
 """Size limit for a batch that combines several commands. Larger batches only delay the responses."""
 
+MAX_CHUNK_RECORDS = 2_000
+"""Writes that need not be atomic are split into chunks of this size, between which the event loop runs."""
+
 LINGER_BACKOFF_WRITES = 32
 """Number of batchable writes that skip lingering after a write lingered without another one joining it.
 
@@ -403,6 +406,8 @@ class CoordinatorWriter(Generic[S]):
                     exc_info=error if append_error_code is ErrorCode.UNKNOWN_SERVER_ERROR else None,
                 )  # fmt: skip
                 break
+            if len(records) > MAX_CHUNK_RECORDS:
+                await asyncio.sleep(0)
             if context.state is not CoordinatorState.ACTIVE:
                 code = ErrorCode.NOT_COORDINATOR
                 break
@@ -417,14 +422,14 @@ class CoordinatorWriter(Generic[S]):
     def _split_records(
         self, records: Sequence[CoordinatorRecord], *, is_atomic: bool
     ) -> Iterator[Sequence[CoordinatorRecord]]:
-        if is_atomic or estimate_size(records) <= self._max_batch_bytes:
+        if is_atomic or (len(records) <= MAX_CHUNK_RECORDS and estimate_size(records) <= self._max_batch_bytes):
             yield records
             return
         chunk: list[CoordinatorRecord] = []
         size_bytes = 0
         for record in records:
             record_bytes = estimate_size((record,))
-            if chunk and size_bytes + record_bytes > self._max_batch_bytes:
+            if len(chunk) == MAX_CHUNK_RECORDS or (chunk and size_bytes + record_bytes > self._max_batch_bytes):
                 yield chunk
                 chunk, size_bytes = [], 0
             chunk.append(record)
@@ -507,6 +512,9 @@ class CoordinatorRuntime(Generic[S]):
         self._lingering: list[CoordinatorContext[S]] = []
 
     # -- partitions -------------------------------------------------------------------------------------------------
+
+    def __contains__(self, partition: int) -> bool:
+        return partition in self._contexts
 
     def partitions(self) -> set[int]:
         """Return all partitions that have a shard, in any state."""

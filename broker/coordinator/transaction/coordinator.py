@@ -48,6 +48,7 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionMetadata,
 )
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.slicing import collect
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
@@ -461,7 +462,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise CoordinatorNotAvailable
         if self._runtime.is_loading:
             raise CoordinatorLoadInProgress
-        listings = [*filters.select(self._iter_listings(), now_ms=self._now_ms())]
+        listings = await collect(self._iter_listings())
+        if filters.states or filters.producer_ids or filters.duration_ms >= 0:
+            listings = await self._run_in_executor(partial(list, filters.select(listings, now_ms=self._now_ms())))
         if not id_pattern:
             return listings
         matches: list[TransactionListing] = await self._run_in_executor(
@@ -470,8 +473,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return matches
 
     def _iter_listings(self) -> Iterator[TransactionListing]:
-        for partition in self._runtime.active_partitions():
-            for transactional_id, transaction in self._runtime.get_shard(partition).transactions.items():
+        for shard in [self._runtime.get_shard(partition) for partition in self._runtime.active_partitions()]:
+            for transactional_id, transaction in shard.transactions.copy().items():
                 yield TransactionListing(transactional_id, transaction)
 
     def count_by_state(self) -> Counter[str]:

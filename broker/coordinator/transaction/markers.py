@@ -21,6 +21,7 @@ from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
+MARKERS_PER_YIELD = 64
 INITIAL_BACKOFF_MS = 50
 MAX_BACKOFF_MS = 5_000
 
@@ -93,18 +94,27 @@ class TransactionMarkerSender:
         is_cancelled: Callable[[], bool],
     ) -> bool:
         """Write a marker to every partition of a prepared transaction. Return False if cancelled."""
-        partitions = sorted(transaction.partitions)
+        partitions = list(transaction.partitions)
+        if len(partitions) <= MARKERS_PER_YIELD:
+            partitions.sort()
         if len(partitions) == 1:
             return await self._write_with_retries(
                 partitions[0], transactional_id, transaction, coordinator_epoch, is_cancelled
             )
-        written = await asyncio.gather(
-            *(
-                self._write_with_retries(tp, transactional_id, transaction, coordinator_epoch, is_cancelled)
-                for tp in partitions
-            )
-        )
-        return all(written)
+        chunks = []
+        try:
+            for start in range(0, len(partitions), MARKERS_PER_YIELD):
+                if start:
+                    await asyncio.sleep(0)  # without waiting for the earlier markers, whose disk may hang
+                writes = (
+                    self._write_with_retries(tp, transactional_id, transaction, coordinator_epoch, is_cancelled)
+                    for tp in partitions[start : start + MARKERS_PER_YIELD]
+                )
+                chunks.append(asyncio.gather(*writes))
+            return all([all(await chunk) for chunk in chunks])
+        finally:
+            for chunk in chunks:
+                chunk.cancel()
 
     async def _write_with_retries(
         self,

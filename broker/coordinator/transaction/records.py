@@ -98,9 +98,9 @@ def group_by_topic(partitions: frozenset[TopicPartition]) -> dict[str, list[int]
         partitions: The partitions of a transaction.
     """
     grouped: dict[str, list[int]] = {}
-    for topic, partition in sorted(partitions):
+    for topic, partition in partitions:
         grouped.setdefault(topic, []).append(partition)
-    return grouped
+    return {topic: sorted(grouped[topic]) for topic in sorted(grouped)}
 
 
 def _to_partitions_schema(transaction: TransactionMetadata) -> list[PartitionsSchema] | None:

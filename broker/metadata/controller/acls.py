@@ -20,6 +20,10 @@ from odradek.broker.metadata.errors import InvalidRequest, MetadataError, Policy
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
+MAX_FILTER_COMPARISONS = 10_000_000
+MAX_FILTER_MATCHES = 1_000_000
+"""Limits for one DeleteAcls request, whose cost is the product of its filters and the existing ACLs."""
+
 ANY = 1
 WILDCARD = "*"
 CLUSTER_RESOURCE_NAME = "kafka-cluster"
@@ -100,7 +104,7 @@ def plan_create_acls(
         try:
             _validate_new_acl(acl)
         except MetadataError as error:
-            results.append(error)
+            results.append(error.detached())
             continue
         if acl not in existing:
             existing.add(acl)
@@ -124,15 +128,21 @@ def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> Cont
     Raises:
         PolicyViolation: Too many ACLs match.
     """
+    if len(filters) * len(image.access.acls) > MAX_FILTER_COMPARISONS:
+        raise PolicyViolation(f"The number of filters times the number of ACLs exceeds {MAX_FILTER_COMPARISONS}.")
+    match_count = 0
     ids_to_delete: dict[bytes, None] = {}
     results: list[AclDeleteResult] = []
     for acl_filter in filters:
         try:
             _check_filter(acl_filter)
         except MetadataError as error:
-            results.append(AclDeleteResult(error=error))
+            results.append(AclDeleteResult(error=error.detached()))
             continue
         matched = [(acl_id, acl) for acl_id, acl in image.access.acls.items() if matches(acl_filter, acl)]
+        match_count += len(matched)
+        if match_count > MAX_FILTER_MATCHES:
+            raise PolicyViolation(f"The filters have more than {MAX_FILTER_MATCHES} matches.")
         ids_to_delete.update((acl_id, None) for acl_id, _ in matched)
         results.append(AclDeleteResult([acl for _, acl in matched]))
     if len(ids_to_delete) > MAX_RECORDS_PER_OPERATION:

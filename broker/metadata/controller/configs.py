@@ -131,7 +131,7 @@ def plan_alter_configs(
                 raise InvalidRequest("Each resource must appear at most once.")
             records.extend(_plan_resource_change(image, resource_change, resolver, node_id, delivery_validator))
         except MetadataError as error:
-            results.append(AlterConfigResult(resource_change.resource, error))
+            results.append(AlterConfigResult(resource_change.resource, error.detached()))
         else:
             results.append(AlterConfigResult(resource_change.resource))
     if len(records) > MAX_RECORDS_PER_OPERATION:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -103,7 +103,7 @@ def plan_alter_credentials(
                 raise UnsupportedVersion("The current metadata.version does not support SCRAM")
             records[user] = build_record()
         except MetadataError as error:
-            errors[user] = error
+            errors[user] = error.detached()
     if len(records) > MAX_RECORDS_PER_OPERATION:
         raise PolicyViolation("Unable to perform excessively large batch operation.")
     return ControllerResult(
@@ -111,14 +111,14 @@ def plan_alter_credentials(
     )
 
 
-def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> list[DescribeCredentialResult]:
+def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> Iterator[DescribeCredentialResult]:
     """Describe credentials without their secrets.
 
     Args:
         image: Metadata with the current credentials.
         users: The users to describe. None or empty selects all users, sorted by name.
 
-    Returns:
+    Yields:
         One result per distinct user, in order of first appearance.
     """
     credentials = image.access.credentials
@@ -126,8 +126,8 @@ def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> l
     for (user, mechanism), credential in sorted(credentials.items(), key=lambda entry: entry[0]):
         by_user.setdefault(user, []).append((mechanism, credential.iterations))
     if not users:
-        return [DescribeCredentialResult(user, mechanisms) for user, mechanisms in by_user.items()]
-    results = []
+        yield from (DescribeCredentialResult(user, mechanisms) for user, mechanisms in by_user.items())
+        return
     for user, count in Counter(users).items():
         error: MetadataError | None = None
         if count > 1:
@@ -136,8 +136,7 @@ def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> l
             )
         elif user not in by_user:
             error = ResourceNotFound(f"Attempt to describe a user credential that does not exist: {user}")
-        results.append(DescribeCredentialResult(user, () if error else by_user[user], error))
-    return results
+        yield DescribeCredentialResult(user, () if error else by_user[user], error)
 
 
 def _build_deletion_record(image: MetadataImage, user: str, mechanism: int) -> RemoveUserScramCredentialRecord:

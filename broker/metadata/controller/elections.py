@@ -83,7 +83,7 @@ def plan_elections(
                 raise PolicyViolation("Excessively large number of partitions per request.")
             records.append(record)
         except MetadataError as error:
-            results.append(ElectionResult(tp, error))
+            results.append(ElectionResult(tp, error.detached()))
         else:
             results.append(ElectionResult(tp))
     return ControllerResult(records, results)
@@ -105,10 +105,10 @@ def _build_election_record(
 ) -> PartitionChangeRecord:
     topic = image.topics_by_name.get(tp.topic)
     if topic is None:
-        raise UnknownTopicOrPartition(f"No such topic as {tp.topic}")
+        raise UnknownTopicOrPartition(f"No such topic as {tp.topic:.255}")
     partition = image.partition(tp)
     if partition is None:
-        raise UnknownTopicOrPartition(f"No such partition as {tp.topic}-{tp.partition}")
+        raise UnknownTopicOrPartition(f"No such partition as {tp.topic:.255}-{tp.partition}")
     has_leader = partition.leader != NO_LEADER
     if has_leader and (election_type is ElectionType.UNCLEAN or partition.leader == partition.replicas[0]):
         raise ElectionNotNeeded("Leader election not needed for topic partition.")

@@ -145,7 +145,7 @@ def plan_create_partitions(
             if not charge_quota(len(added)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
-            results.append(CreatePartitionsResult(name, error))
+            results.append(CreatePartitionsResult(name, error.detached()))
             continue
         topic = image.topics_by_name[name]
         first_new_id = len(topic.partitions)

@@ -2,7 +2,8 @@
 
 An operation is one metadata change, such as a CreateTopics request. A `plan_*` function validates it and generates its
 records from the pending image, which includes records that are appended but not yet flushed. The records are appended
-and replayed synchronously, so the next operation sees them.
+and replayed synchronously, so the next operation sees them. A large operation is planned, encoded and replayed in an
+executor, while later operations wait for a lock.
 
 One flush runs at a time, and operations that arrive during it share the next one. After a flush, the controller
 publishes each operation's image in log order and resumes its caller. An operation without records also waits for
@@ -65,6 +66,7 @@ from odradek.broker.metadata.snapshot import (
 )
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.stored.cluster import AbortTransactionRecord
 from odradek.protocol.uuids import random_uuid
@@ -75,6 +77,9 @@ logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
+
+MAX_INLINE_OPERATION_SIZE = 200
+"""Operations with more entries or records use an executor."""
 
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
@@ -87,6 +92,14 @@ class _PendingOperation(NamedTuple):
     image: MetadataImage
     delta: MetadataDelta | None
     commit_future: asyncio.Future[None]
+
+
+class _PreparedBatch(NamedTuple):
+    """Encoded records and the result of replaying them, valid until the next append."""
+
+    batch: bytearray
+    image: MetadataImage
+    delta: MetadataDelta
 
 
 class SnapshotPolicy(NamedTuple):
@@ -153,6 +166,8 @@ class Controller:
         self._retention_task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         self._started = False
+        # Held from planning to appending, so that the pending image cannot change in between.
+        self._write_lock = asyncio.Lock()
 
     @property
     def epoch(self) -> int:
@@ -266,8 +281,15 @@ class Controller:
         Returns:
             One result per distinct name, in request order.
         """
-        plan = plan_create_topics(self._pending_image, topics, self._topic_policy, self._new_topic_id, charge_quota)
-        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
+        default_count = self._topic_policy.broker_config.num_partitions
+        return await self._execute(
+            lambda image, policy: plan_create_topics(image, topics, policy, self._new_topic_id, charge_quota),
+            validate_only=validate_only,
+            size=sum(
+                max(t.num_partitions, default_count) + len(t.assignments) + len(t.configs)
+                for t in topics[: MAX_INLINE_OPERATION_SIZE + 1]
+            ),
+        )
 
     async def delete_topics(
         self, topics: Sequence[TopicToDelete], *, charge_quota: ChargeMutationQuota = unlimited_quota
@@ -286,7 +308,7 @@ class Controller:
         """
         if not self._topic_policy.broker_config.delete_topic_enable:
             raise TopicDeletionDisabled("Topic deletion is disabled.")
-        return await self._submit_and_wait(plan_delete_topics(self._pending_image, topics, charge_quota))
+        return await self.execute(lambda image: plan_delete_topics(image, topics, charge_quota), size=len(topics))
 
     async def create_partitions(
         self,
@@ -305,9 +327,11 @@ class Controller:
         Returns:
             One result per distinct name, in request order.
         """
-        image = self._pending_image
-        plan = plan_create_partitions(image, topics, self._topic_policy.cordoned_brokers(image), charge_quota)
-        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._execute(
+            lambda image, policy: plan_create_partitions(image, topics, policy.cordoned_brokers(image), charge_quota),
+            validate_only=validate_only,
+            size=sum(max(1, count) for _, count, _ in topics),
+        )
 
     async def alter_partition_reassignments(
         self, targets: Sequence[Reassignment], *, allow_replication_factor_change: bool
@@ -321,10 +345,11 @@ class Controller:
         Returns:
             An error or None per target, in request order.
         """
-        return await self._submit_and_wait(
-            plan_reassignments(
-                self._pending_image, targets, allow_replication_factor_change=allow_replication_factor_change
-            )
+        return await self.execute(
+            lambda image: plan_reassignments(
+                image, targets, allow_replication_factor_change=allow_replication_factor_change
+            ),
+            size=len(targets),
         )
 
     async def alter_configs(
@@ -339,9 +364,11 @@ class Controller:
         Returns:
             One result per entry, in request order.
         """
-        image = self._pending_image
-        plan = plan_alter_configs(image, entries, self._topic_policy.resolver(image), self._node_id)
-        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._execute(
+            lambda image, policy: plan_alter_configs(image, entries, policy.resolver(image), self._node_id),
+            validate_only=validate_only,
+            size=sum(1 + len(entry.changes) for entry in entries),
+        )
 
     async def auto_create_topics(
         self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota
@@ -359,7 +386,7 @@ class Controller:
         """
         missing = [
             internal_topic(name, self._topic_policy) or NewTopic(name)
-            for name in dict.fromkeys(names)
+            async for name in sliced(dict.fromkeys(names))
             if name not in self._pending_image.topics_by_name
         ]
         return await self.create_topics(missing, charge_quota=charge_quota)
@@ -370,7 +397,9 @@ class Controller:
         Args:
             directories: Directory id by partition.
         """
-        await self._submit_and_wait(plan_assign_directories(self._pending_image, self._node_id, directories))
+        await self.execute(
+            lambda image: plan_assign_directories(image, self._node_id, directories), size=len(directories)
+        )
 
     async def handle_directories_offline(self, offline: Collection[bytes], assignments: DirectoryAssignments) -> None:
         """Record log directory failures and leave the affected partitions without a leader.
@@ -379,11 +408,13 @@ class Controller:
             offline: Ids of the failed directories.
             assignments: The actual directory of every local partition, including the failed ones.
         """
-        records = plan_dirs_offline(self._pending_image, self._node_id, offline, assignments).records
-        batch_starts = range(0, len(records), MAX_RECORDS_PER_OPERATION)
-        futures = [
-            self._submit(records[batch_start : batch_start + MAX_RECORDS_PER_OPERATION]) for batch_start in batch_starts
-        ]
+        async with self._write_lock:
+            records = plan_dirs_offline(self._pending_image, self._node_id, offline, assignments).records
+            batch_starts = range(0, len(records), MAX_RECORDS_PER_OPERATION)
+            futures = [
+                self._submit(records[batch_start : batch_start + MAX_RECORDS_PER_OPERATION])
+                for batch_start in batch_starts
+            ]
         await asyncio.gather(*(commit_future for commit_future in futures if commit_future is not None))
 
     async def cordon_directories(self, cordoned: Collection[bytes]) -> None:
@@ -392,26 +423,26 @@ class Controller:
         Args:
             cordoned: Ids of all cordoned directories.
         """
-        await self._submit_and_wait(plan_cordon_directories(self._pending_image, self._node_id, cordoned))
+        await self.execute(lambda image: plan_cordon_directories(image, self._node_id, cordoned))
 
     async def allocate_producer_ids(self) -> ProducerIdBlock:
         """Allocate and return a block of producer ids that have never been used."""
-        return await self._submit_and_wait(plan_allocate_block(self._pending_image, self._node_id))
+        return await self.execute(lambda image: plan_allocate_block(image, self._node_id))
 
     async def execute(
-        self, planner: Callable[[MetadataImage], ControllerResult[R]], *, validate_only: bool = False
+        self, planner: Callable[[MetadataImage], ControllerResult[R]], *, validate_only: bool = False, size: int = 0
     ) -> R:
         """Run an arbitrary operation.
 
         Args:
             planner: Computes the records and result from the pending image. Its exceptions propagate.
             validate_only: Discard the records.
+            size: The number of entries to plan. If it is large, `planner` runs in an executor.
 
         Returns:
             The planner's result.
         """
-        plan = planner(self._pending_image)
-        return await self._submit_and_wait(ControllerResult([], plan.result) if validate_only else plan)
+        return await self._execute(lambda image, _: planner(image), validate_only=validate_only, size=size)
 
     def run_maintenance(self) -> None:
         """Start a snapshot if one is due, and apply metadata retention in the background."""
@@ -420,18 +451,35 @@ class Controller:
             if self._retention_task is None:
                 self._retention_task = self._tasks.spawn("retention", self._apply_retention())
 
-    async def _submit_and_wait(self, plan: ControllerResult[R]) -> R:
-        """Append and replay the records, then wait until they and all earlier records are durable."""
-        commit_future = self._submit(plan.records)
+    async def _execute(
+        self,
+        planner: Callable[[MetadataImage, TopicControlContext], ControllerResult[R]],
+        *,
+        validate_only: bool,
+        size: int,
+    ) -> R:
+        """Plan, append and replay records, then wait until they and all earlier records are durable."""
+        async with self._write_lock:
+            image, policy = self._pending_image, self._topic_policy
+            if size > MAX_INLINE_OPERATION_SIZE:
+                resolver, accepts_replicas = policy.resolver(image), policy.accepts_replicas(image)  # not thread-safe
+                policy = policy._replace(resolver=lambda _: resolver, accepts_replicas=lambda _: accepts_replicas)
+                plan = await self._run_in_executor(partial(planner, image, policy))
+            else:
+                plan = planner(image, policy)
+            records, prepared = [] if validate_only else plan.records, None
+            if len(records) > MAX_INLINE_OPERATION_SIZE:
+                prepared = await self._run_in_executor(partial(self._prepare, records))
+            commit_future = self._submit(records, prepared)
         if commit_future is not None:
             await commit_future
         return plan.result
 
-    def _submit(self, records: Sequence[object]) -> asyncio.Future[None] | None:
+    def _submit(self, records: Sequence[object], prepared: _PreparedBatch | None = None) -> asyncio.Future[None] | None:
         """Append and replay records. Return a future for their commit, or None if nothing is pending."""
         if self._failure is not None:
             raise ControllerClosed(f"the controller stopped: {self._failure}") from self._failure
-        delta = self._append_and_replay(records) if records else None
+        delta = self._append_and_replay(records, prepared) if records else None
         if delta is None and not self._pending_operations:
             return None
         commit_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -442,23 +490,29 @@ class Controller:
             self._flush_task = self._tasks.spawn("flush", self._flush_pending())
         return commit_future
 
-    def _append_and_replay(self, records: Sequence[object]) -> MetadataDelta:
+    def _append_and_replay(self, records: Sequence[object], prepared: _PreparedBatch | None = None) -> MetadataDelta:
         """Append records as one batch and replay them on the pending image. A disk failure is fatal."""
+        prepared = prepared or self._prepare(records)
         try:
-            base_offset = self._log.append(records)
+            self._log.append(records, prepared.batch)
         except StorageError as failure:
             if isinstance(failure, StorageFailure) and failure.is_transient:
                 raise ControllerClosed(f"the controller is temporarily unavailable: {failure}") from failure
             self._fail(failure)
             self._tasks.report_failure("append", failure)
             raise ControllerClosed(f"the controller stopped: {failure}") from failure
+        self._pending_image = prepared.image
+        return prepared.delta
+
+    def _prepare(self, records: Sequence[object]) -> _PreparedBatch:
+        batch, base_offset = self._log.build_next_batch(records), self._log.end_offset
         builder = MetadataImageBuilder(self._pending_image)
         for offset, record in enumerate(records, base_offset):
             builder.replay(record, offset)
-        self._pending_image, delta = builder.build(
+        image, delta = builder.build(
             end_offset=base_offset + len(records), epoch=self._log.epoch, timestamp_ms=self._clock.now_ms()
         )
-        return delta
+        return _PreparedBatch(batch, image, delta)
 
     async def _flush_pending(self) -> None:
         """Flush until no operations are pending. At most one such task runs at a time."""
@@ -482,8 +536,12 @@ class Controller:
                     return  # an append failed meanwhile, which failed all pending operations
             self._pending_operations.popleft()
             self.image = operation.image
-            if operation.delta is not None:
-                self._publishers.publish(operation.delta, operation.image)
+            try:
+                if operation.delta is not None:
+                    self._publishers.publish(operation.delta, operation.image)
+            except BaseException:
+                self._pending_operations.appendleft(operation)  # it fails together with the later ones
+                raise
             if not operation.commit_future.done():
                 operation.commit_future.set_result(None)
 

@@ -99,7 +99,7 @@ def plan_alter_quotas(
                 raise InvalidRequest(f"Ignoring duplicate entity {_format_entity(alteration.entity)}")
             records.extend(_plan_alteration(image, alteration, unknown_hosts))
         except MetadataError as error:
-            results.append(QuotaResult(alteration.entity, error))
+            results.append(QuotaResult(alteration.entity, error.detached()))
         else:
             results.append(QuotaResult(alteration.entity))
     if len(records) > MAX_RECORDS_PER_OPERATION:

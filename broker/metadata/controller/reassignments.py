@@ -60,7 +60,7 @@ def plan_reassignments(
                     raise PolicyViolation("Excessively large number of partitions per request.")
                 records.append(record)
         except MetadataError as error:
-            results.append(error)
+            results.append(error.detached())
         else:
             results.append(None)
     return ControllerResult(records, results)
@@ -99,9 +99,9 @@ def _plan_reassignment(
     """Return the record for one reassignment, or None if nothing changes."""
     topic = image.topics_by_name.get(target.topic)
     if topic is None:
-        raise UnknownTopicOrPartition(f"Unable to find a topic named {target.topic}.")
+        raise UnknownTopicOrPartition(f"Unable to find a topic named {target.topic:.255}.")
     if not 0 <= target.partition < len(topic.partitions):
-        raise UnknownTopicOrPartition(f"Unable to find partition {target.topic}:{target.partition}.")
+        raise UnknownTopicOrPartition(f"Unable to find partition {target.topic:.255}:{target.partition}.")
     partition = topic.partitions[target.partition]
     if target.replicas is None:
         return _build_change_record(topic, target.partition, _original_replicas(topic, target.partition))

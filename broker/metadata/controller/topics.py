@@ -167,7 +167,7 @@ def plan_create_topics(
             if not charge_quota(len(created.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
-            results.append(CreateTopicResult(name, error=error))
+            results.append(CreateTopicResult(name, error=error.detached()))
             continue
         if has_collision_chars(name):
             names_by_collision_key.setdefault(collision_key(name), name)
@@ -190,7 +190,7 @@ def plan_delete_topics(
             if not charge_quota(len(topic.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
-            results.append(DeleteTopicResult(entry.name, entry.topic_id, error))
+            results.append(DeleteTopicResult(entry.name, entry.topic_id, error.detached()))
             continue
         records.append(RemoveTopicRecord(topic_id=topic.topic_id))
         results.append(DeleteTopicResult(topic.name, topic.topic_id))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from odradek.protocol.codec.schema import field_specs
-from odradek.protocol.error_counts import compile_error_collector
+from odradek.protocol.codec.serde import encode_bytes, encode_incrementally
 from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
 from odradek.protocol.messages.offset_commit import (
@@ -14,9 +16,10 @@ from odradek.protocol.messages.offset_commit import (
 
 
 def collect_errors(response: object) -> list[int]:
-    codes: list[int] = []
-    compile_error_collector(type(response))(response, codes)
-    return codes
+    counts, out = Counter(), bytearray()
+    list(encode_incrementally(response, response.MAX_VERSION, out, counts))
+    assert out == encode_bytes(response, response.MAX_VERSION)
+    return list(counts.elements())
 
 
 def test_nested_non_zero_codes_are_collected() -> None:

@@ -408,13 +408,7 @@ class ClassicGroup:
         """Return the union of the members' subscriptions, or None if it cannot be determined."""
         if not self.has_consumer_protocol_type:
             return None
-        topics: set[str] = set()
-        for member in self.members.values():
-            subscribed = parse_subscribed_topics(member.metadata(self.protocol_name))
-            if subscribed is None:
-                return None
-            topics.update(subscribed)
-        return frozenset(topics)
+        return parse_subscribed_topics(*(member.metadata(self.protocol_name) for member in self.members.values()))
 
     def is_subscribed_to(self, topic: str) -> bool:
         """Return whether a member subscribes to the topic.

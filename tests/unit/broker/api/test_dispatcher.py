@@ -10,18 +10,21 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.dispatcher import RequestDispatcher
+from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, MAX_LARGE_REQUESTS, RequestDispatcher
 from odradek.broker.network.connection import CloseConnection, PendingRequest
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
-from odradek.protocol.messages.list_groups import ListGroupsRequest, ListGroupsResponse
+from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.partition_host import LISTENER
 
@@ -310,7 +313,7 @@ def test_closing_request_does_not_mute_connection(harness: DispatcherHarness, mu
 
 def test_route_codec_replaces_declared_codec() -> None:
     codec = RouteCodec(
-        lambda frame, position, version: (bytes(frame[position:]), version),
+        lambda frame, position, version, max_elements: (bytes(frame[position:]), version),
         lambda response, version, correlation_id: [b"response ", b"%d" % correlation_id],
         lambda response, codes: codes.append(3),
     )
@@ -361,3 +364,39 @@ async def test_delay_does_not_count_towards_request_quota(harness: DispatcherHar
         harness.dispatcher.monotonic_ns()  # advances the clock by 1 ms
     operation.complete(ListGroupsResponse())
     assert pending.outcome and not pending.context.throttle_ms
+
+
+async def test_long_response_is_built_in_time_slices(
+    harness: DispatcherHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+    names, built, progress = [str(index) for index in range(100)], [], set()
+    harness.make_response = lambda: ListGroupsResponse(
+        groups=lazy_map(lambda name: built.append(name) or ListedGroup(group_id=name), names)
+    )
+    pending = harness.run(LIST_GROUPS_V0)
+    while pending.outcome is None:
+        progress.add(len(built))
+        await asyncio.sleep(0)
+    assert len(progress) >= 6
+    assert [group.group_id for group in decode(ListGroupsResponse, 0, b"".join(pending.outcome), 8).groups] == names
+
+
+async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: DispatcherHarness) -> None:
+    async def run_inline(call: Callable[[], Any]) -> Any:
+        return call()
+
+    async def wait_forever(request: Any, context: RequestContext) -> None:
+        harness.requests.append(request)
+        await asyncio.Event().wait()
+
+    routes = {key: Route(key, 0, 4, wait_forever) for key in (ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
+    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
+    body = encode_bytes(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)
+    frame = encode_request_header(ApiKey.LIST_GROUPS, 4, 1, "app") + body
+    tasks = [asyncio.ensure_future(harness.run(frame).handler) for _ in range(MAX_LARGE_REQUESTS + 2)]
+    for cancelled_count, task in enumerate(tasks):
+        await asyncio.sleep(0)
+        assert len(harness.requests) == min(MAX_LARGE_REQUESTS + cancelled_count, len(tasks))
+        task.cancel()
+        await asyncio.wait([task])

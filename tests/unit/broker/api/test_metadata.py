@@ -263,7 +263,7 @@ async def test_listing_five_thousand_partitions_builds_each_topic_once(
 ) -> None:
     await controller.create_topics([NewTopic(f"big{i}", 50, 1) for i in range(100)])
     cache = api._topic_cache
-    first = cache.get_all(controller.image, include_authorized_operations=False)
+    first = list(cache.get_all(controller.image, include_authorized_operations=False))
     again = cache.get_all(controller.image, include_authorized_operations=False)
     assert all(x is y for x, y in zip(first, again, strict=True))
     await controller.create_topics([NewTopic("one-more", 1, 1)])

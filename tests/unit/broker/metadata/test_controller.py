@@ -154,6 +154,23 @@ async def test_concurrent_auto_creation_creates_topic_once(node: Node) -> None:
     await controller.close()
 
 
+async def test_failing_publisher_fails_its_operation(node: Node) -> None:
+    controller = await node.start()
+    controller._publishers.subscribe(lambda delta, image: 1 / 0)
+    with pytest.raises(ControllerClosed, match="division by zero"):
+        await asyncio.wait_for(controller.create_topics([NewTopic("t", 1, 1)]), 10)
+
+
+async def test_operation_sees_a_large_one_that_is_still_being_planned(node: Node) -> None:
+    controller = await node.start()
+    [large], [small] = await asyncio.gather(
+        *(controller.create_topics([NewTopic("t", count, 1)]) for count in (500, 1))
+    )
+    assert (large.error, str(small.error)) == (None, "Topic 't' already exists.")
+    assert small.error.__traceback__ is None
+    assert len(controller.image.topics_by_name["t"].partitions) == 500
+
+
 async def test_publishers_receive_each_delta_once_in_order(node: Node) -> None:
     controller = await node.start()
     await create(controller, "old")

@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from odradek.broker.runtime.gc_tuning import gc_disabled
+from odradek.broker.runtime.gc_tuning import FullCollectionPolicy, gc_disabled
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
@@ -20,3 +20,17 @@ def test_gc_disabled_restores_previous_state(is_enabled: bool) -> None:
         assert gc.isenabled() is is_enabled, "the previous GC state is restored"
     finally:
         (gc.enable if was_enabled else gc.disable)()
+
+
+@pytest.mark.parametrize(
+    ("heap_sizes", "expected"),
+    [([1_000_000, 100] * 100, 0), ([120] * 200, 0), ([130] * 200, 1), ([10_000_000] * 2, 1)],
+    ids=["transient", "slight", "lasting", "enormous"],
+)
+def test_full_collection_needs_lasting_or_enormous_growth(heap_sizes: list[int], expected: int) -> None:
+    heap, collections = [100], []
+    policy = FullCollectionPolicy(lambda: heap[-1], lambda: collections.append(1))
+    for size in heap_sizes:
+        heap.append(size)
+        policy.check()
+    assert len(collections) == expected

@@ -1,17 +1,17 @@
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
 
 from odradek.broker.api.admin.configs import DescribeConfigsApi
 from odradek.broker.metadata.image import MetadataImage, TopicImage
+from odradek.broker.network.route import RequestContext
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
-from tests.support.partition_host import broker_image
+from tests.support.partition_host import LISTENER, broker_image
 from tests.unit.broker.conftest import SendRequest
 
 TOPIC, BROKER, LOGGER, CLIENT_METRICS, GROUP = 2, 4, 8, 16, 32
@@ -115,20 +115,14 @@ async def test_invalid_resources_are_rejected(
     assert result.error_message
 
 
-async def test_yields_to_event_loop_between_resources(send_request: SendRequest, api: DescribeConfigsApi) -> None:
-    iterations = []
-
-    async def other() -> None:
-        for iteration in range(9):
-            iterations.append(iteration)
-            await asyncio.sleep(0)
-
-    task = asyncio.get_running_loop().create_task(other())
+async def test_resources_are_described_one_per_encoding_step(
+    api: DescribeConfigsApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    monkeypatch.setattr("odradek.broker.api.admin.configs.describe_topic", lambda *_: calls.append(1) or [])
     resources = [DescribeConfigsResource(resource_type=TOPIC, resource_name="t", configuration_keys=None)] * 9
-    response = await send_request(api, DescribeConfigsRequest(resources=resources), 4)
-    assert len(response.results) == 9
-    assert len(iterations) >= 8
-    await task
+    response = await api.describe_configs(DescribeConfigsRequest(resources=resources), RequestContext(1, LISTENER, ""))
+    assert [len(calls) for _ in response.results] == list(range(1, 10))
 
 
 async def test_wrong_broker_id_message_matches_kafka(send_request: SendRequest, api: DescribeConfigsApi) -> None:

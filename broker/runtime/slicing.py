@@ -1,0 +1,70 @@
+"""Time slicing for loops whose length a client controls (docs/design/adr/0021-bounded-requests.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from time import monotonic_ns
+from typing import TypeVar
+
+T = TypeVar("T")
+
+SLICE_NS = 2_000_000
+STEPS_PER_CLOCK_CHECK = 8
+
+
+class TimeSlice:
+    """Tells a loop when to yield with `await asyncio.sleep(0)`. A loop of a few steps never reads the clock."""
+
+    __slots__ = ("_end_ns", "_step_count")
+
+    def __init__(self) -> None:
+        self._end_ns = 0
+        self._step_count = 0
+
+    def step(self) -> bool:
+        """Count one step, and return whether it ends the slice. The next slice begins automatically."""
+        self._step_count += 1
+        if self._step_count % STEPS_PER_CLOCK_CHECK:
+            return False
+        if not self._end_ns:
+            self._end_ns = monotonic_ns() + SLICE_NS
+        elif monotonic_ns() >= self._end_ns:
+            self._end_ns = 0
+            return True
+        return False
+
+
+async def collect(items: Iterable[T]) -> list[T]:
+    """Build a list, yielding to the event loop after each time slice.
+
+    Args:
+        items: Usually a generator. It must not iterate over a collection that other tasks modify.
+
+    Returns:
+        The items in order.
+    """
+    time_slice = TimeSlice()
+    collected = []
+    for item in items:
+        collected.append(item)
+        if time_slice.step():
+            await asyncio.sleep(0)
+    return collected
+
+
+async def sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> AsyncIterator[T]:
+    """Iterate with `async for`, yielding to the event loop after each time slice.
+
+    Args:
+        items: It must not be a collection that other tasks modify.
+        time_slice: Shared by nested loops, whose steps then add up.
+
+    Yields:
+        The items in order.
+    """
+    time_slice = time_slice or TimeSlice()
+    for item in items:
+        if time_slice.step():
+            await asyncio.sleep(0)
+        yield item

@@ -1,0 +1,53 @@
+"""Response arrays whose elements are built while they are encoded."""
+
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
+U = TypeVar("U")
+R = TypeVar("R")
+
+MAX_EAGER_ELEMENTS = 8
+
+
+class _LazyArray:
+    __slots__ = ("_build", "_items")
+
+    def __init__(self, build: Callable[[Any], Any], items: Collection[Any]) -> None:
+        self._build = build
+        self._items = items
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._build, self._items)
+
+
+def lazy_map(build: Callable[[T], R], items: Collection[T]) -> list[R]:
+    """Return the value of an array field that has one element per item.
+
+    The elements of a long array exist only while they are encoded. The dispatcher's time slices and its limit on the
+    response size therefore also apply to building them.
+
+    Args:
+        build: Builds one element. It may run after the handler has returned, or never, so it must not change state.
+        items: A collection that nothing modifies afterwards.
+
+    Returns:
+        An object that supports only `len` and iteration. It is declared as a list because message fields are.
+    """
+    return cast("list[R]", lazy_collection(build, items))
+
+
+def lazy_collection(build: Callable[[T], R], items: Collection[T]) -> Collection[R]:
+    """Like `lazy_map`, for compiled modules, which check declared types at run time."""
+    return list(map(build, items)) if len(items) <= MAX_EAGER_ELEMENTS else _LazyArray(build, items)
+
+
+def lazy_starmap(build: Callable[[T, U], R], pairs: Collection[tuple[T, U]]) -> list[R]:
+    """Like `lazy_map`, but pass each pair as two arguments."""
+    return lazy_map(lambda pair: build(*pair), pairs)
