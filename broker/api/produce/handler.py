@@ -74,6 +74,8 @@ MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
 MIN_OFFLOADED_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
+MAX_OVERRUN_NS: Final = 10_000_000
+"""Time per event loop iteration for slices that decompression overruns. Further compressed requests are then queued."""
 
 BATCHES_PER_STEP: Final = 2048
 """A request with more batches yields to the event loop while its partitions are resolved and verified."""
@@ -157,6 +159,7 @@ class ProduceApi:
         self._internal_topics = internal_topics
         self._now_ms = clock.now_ms
         self._monotonic_ns = clock.monotonic_ns
+        self._overrun_ns = 0
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
 
@@ -179,7 +182,9 @@ class ProduceApi:
         progress = _Progress(call, context, self._resolve_partitions(call, context, call.batches))
         if call.transactional_id is not None:
             self._plan_verification(progress)
-        if progress.wait is None:
+        if progress.wait is None and (
+            self._overrun_ns < MAX_OVERRUN_NS or not any(map(_is_compressed, progress.appends))
+        ):
             self._advance(progress)
         if progress.wait is None and progress.position == len(progress.appends):
             return self._finish(progress)
@@ -230,7 +235,7 @@ class ProduceApi:
         """
         appends, context = progress.appends, progress.context
         position = progress.position
-        while _try_validate(appends[position], context.api_version, now_ms, inline=True):
+        while _try_validate(append := appends[position], context.api_version, now_ms, inline=True):
             position += 1
             if (
                 position == len(appends)
@@ -238,7 +243,22 @@ class ProduceApi:
                 or self._monotonic_ns() >= context.time_slice_end_ns
             ):
                 break
+        if (
+            not isinstance(append.validation, ValidatedBatch)
+            or append.validation.header.attributes & CODEC_MASK
+            or append.validation.buffer is not None
+        ):
+            self._record_overrun(self._monotonic_ns() - context.time_slice_end_ns)
         return position > progress.position
+
+    def _record_overrun(self, overrun_ns: int) -> None:
+        if overrun_ns > 0:
+            if not self._overrun_ns:
+                asyncio.get_running_loop().call_soon(self._reset_overrun)
+            self._overrun_ns += TIME_SLICE_NS + overrun_ns
+
+    def _reset_overrun(self) -> None:
+        self._overrun_ns = 0
 
     def _run_time_slice(self, progress: _Progress) -> bool:
         progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS
@@ -435,9 +455,12 @@ def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool, p
     return True
 
 
+def _is_compressed(append: _Append) -> bool:
+    return len(append.records) > HEADER.size and bool(append.records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK)
+
+
 def _is_worth_offloading(append: _Append) -> bool:
-    records = append.records
-    return len(records) >= MIN_OFFLOADED_BYTES and bool(records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK)
+    return len(append.records) >= MIN_OFFLOADED_BYTES and _is_compressed(append)
 
 
 def _reject_request(call: ProduceCall, code: ErrorCode, message: str) -> list[_Append]:

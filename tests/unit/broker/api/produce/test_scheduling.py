@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_RECOMPRESSED_BYTES
+from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_OVERRUN_NS, MAX_RECOMPRESSED_BYTES
 from odradek.broker.network.connection import SHARED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.config.views import LogConfig
@@ -152,3 +152,20 @@ async def test_decompression_bomb_does_not_occupy_the_cpu_pool(server, peer, cod
     serial.gate.set()
     await peer.exchange()
     assert (peer.results, serial.call_count) == ([(0, 0), (0, 1)], 2)
+
+
+async def test_slow_decompression_on_many_connections_is_spread_over_loop_iterations(server):
+    log = server.host.manager.get("plain", 0).log
+    server.tick_ns = MAX_OVERRUN_NS
+    peers = [server.connect() for _ in range(10)]
+    for peer in peers:
+        peer.queue(produce("plain", codec=CompressionType.LZ4))
+        peer.write()
+    end_offsets = set()
+    for _ in range(5):
+        await asyncio.sleep(0)
+        end_offsets.add(log.log_end_offset)
+    assert min(end_offsets - {0}) == 1
+    for peer in peers:
+        await peer.exchange()
+    assert log.log_end_offset == 10
