@@ -519,8 +519,12 @@ class _EncoderGenerator(_SourceGenerator):
             if self._is_incremental and name in field_specs(struct.message_type):
                 self.emit(f"if {value}.{name}: codes[{value}.{name}] = codes.get({value}.{name}, 0) + 1")
         for subcon in struct.subcon.subcons:
+            field = f"{value}.{subcon.name}"
+            if subcon.name.endswith("error_message"):
+                # A message may quote a client's string of maximum length. A character takes at most four bytes.
+                field = f"({field} and {field}[:{MAX_STRING_BYTES // 4}])"
             if not isinstance(subcon.subcon, TaggedSection):
-                self.write(subcon.subcon, f"{value}.{subcon.name}")
+                self.write(subcon.subcon, field)
         if struct.tagged is not None:
             self._write_tagged_section(struct.tagged, value)
 

@@ -26,6 +26,9 @@ UNCHANGED: Final = b""
 """Sentinel returned instead of a new batch when the original bytes are retained."""
 
 _RECORD_ATTRIBUTES: Final = b"\x00"  # reserved
+_MAX_DELTA: Final = (1 << 63) - 1
+_PLAUSIBLE_MS: Final = 1 << 60
+"""Only timestamps beyond 36 million years can be too far from the base for a delta. They are moved within reach."""
 
 
 def build_empty_batch(header: BatchHeader) -> bytearray:
@@ -60,7 +63,7 @@ def rebuild_batch(
     uses_log_append_time = header.attributes & LOG_APPEND_TIME_BIT != 0
     attributes = header.attributes
     if new_horizon_ms is not None:
-        base_timestamp = new_horizon_ms
+        base_timestamp = min(new_horizon_ms, _PLAUSIBLE_MS)  # delete.retention.ms may be the largest int64
         attributes |= DELETE_HORIZON_BIT
     elif attributes & DELETE_HORIZON_BIT:
         base_timestamp = header.base_timestamp
@@ -68,11 +71,15 @@ def rebuild_batch(
         base_timestamp = header.max_timestamp
     else:
         base_timestamp = header.base_timestamp + RecordView(data, retained[0], len(data)).timestamp_delta
+        if abs(base_timestamp) > _PLAUSIBLE_MS:
+            base_timestamp = header.base_timestamp
     max_timestamp = header.max_timestamp if uses_log_append_time else NO_TIMESTAMP
     payload = bytearray()
     for position in retained:
         record = RecordView(data, position, len(data))
         timestamp = header.max_timestamp if uses_log_append_time else header.base_timestamp + record.timestamp_delta
+        if not -_PLAUSIBLE_MS < timestamp < _PLAUSIBLE_MS:
+            timestamp = max(base_timestamp - _MAX_DELTA - 1, min(timestamp, base_timestamp + _MAX_DELTA))
         max_timestamp = max(max_timestamp, timestamp)
         delta = encode_varint(timestamp - base_timestamp)
         remaining_fields = record.data[int(record.offset_delta_start) : int(record.end)]

@@ -22,6 +22,7 @@ from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.records.view import read_int32, read_int64
+from odradek.protocol.stored.framing import decode_versioned
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
 
@@ -164,7 +165,7 @@ def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
         offset, leader_epoch, timestamp_ms = read_int64(value, 2), read_int32(value, 10), read_int64(value, 15)
         metadata, expiry_ms, topic_id = "", NO_TIMESTAMP, value[26:] if has_topic_id else ZERO_UUID
     else:
-        parsed = decode(OffsetCommitValue, version, value, VERSION_SIZE)
+        parsed = decode_versioned(OffsetCommitValue, value)[0]
         offset, leader_epoch, timestamp_ms = parsed.offset, parsed.leader_epoch, parsed.commit_timestamp
         metadata, expiry_ms, topic_id = parsed.metadata, parsed.expire_timestamp, parsed.topic_id
     fields = (offset, leader_epoch, metadata, timestamp_ms, expiry_ms, topic_id, record_offset)
@@ -178,7 +179,7 @@ def parse_group_key(key: bytes) -> str:
 
 def parse_group_value(value: bytes) -> GroupMetadataValue:
     """Decode a group metadata value, raising ProtocolError if it is malformed."""
-    return decode(GroupMetadataValue, parse_type_or_version(value), value, VERSION_SIZE)
+    return decode_versioned(GroupMetadataValue, value)[0]
 
 
 def _encode_offset_key(key: OffsetKey) -> bytes:

@@ -365,7 +365,7 @@ class GroupCoordinatorShard:
     def _build_commit_result(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
         now_ms = self._now_ms()
         has_expiry = request.retention_time_ms != NO_RETENTION_TIME
-        expire_timestamp_ms = now_ms + request.retention_time_ms if has_expiry else NO_TIMESTAMP
+        expire_timestamp_ms = min(now_ms + request.retention_time_ms, (1 << 63) - 1) if has_expiry else NO_TIMESTAMP
         group_id, max_metadata_bytes = request.group_id, self._config.offset_metadata_max_bytes
         codes: list[ErrorCode] = []
         records: list[CoordinatorRecord] = []

@@ -43,7 +43,7 @@ class ShardReplayer:
             is_transactional = batch.attributes & TRANSACTIONAL_BIT != 0
             producer_id = batch.producer_id if is_transactional else NO_PRODUCER_ID
             for record in batch.records(MAX_DECOMPRESSED_BYTES):
-                record.headers()  # validates the rest of the record
+                record.headers(validate_only=True)
                 key = record.key()
                 if batch.attributes & CONTROL_BIT:
                     if is_transactional and key is not None and len(key) >= 4:

@@ -8,6 +8,7 @@ from odradek.protocol.codec.serde import decode, encode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
 from odradek.protocol.messages.fetch import FetchableTopicResponse, FetchRequest, FetchResponse, PartitionData
+from odradek.protocol.messages.find_coordinator import FindCoordinatorResponse
 from odradek.protocol.messages.metadata import MetadataRequest
 from odradek.protocol.messages.produce import (
     LeaderIdAndEpoch,
@@ -177,3 +178,9 @@ def test_golden_nullable_struct_in_a_tag(classic: ClassicMemberMetadata | None, 
     data = encode_bytes(value, 0)
     assert data == bytes.fromhex("01 01 01 01 01 01 ffffffff 01" + tail)
     assert decode(ConsumerGroupMemberMetadataValue, 0, data) == value
+
+
+@pytest.mark.parametrize("version", [1, 3])
+def test_long_error_message_is_truncated(version):
+    data = encode_bytes(FindCoordinatorResponse(error_message="Unknown group " + "😀" * 9000), version)
+    assert decode(FindCoordinatorResponse, version, data).error_message.startswith("Unknown group 😀")

@@ -138,3 +138,12 @@ def test_empty_batch_has_no_codec_or_delete_horizon():
     header = parse_header(rebuild(build(3), 1, horizon=HORIZON))
     empty = parse_header(build_empty_batch(header))
     assert (empty.attributes, empty.record_count, empty.last_offset) == (0, 0, 43)
+
+
+@pytest.mark.parametrize("horizon", [None, HORIZON, 2**63 - 1 + HORIZON])
+def test_extreme_timestamp_or_horizon_leaves_the_batch_readable(horizon):
+    timestamps = (TIMESTAMP_MS, TIMESTAMP_MS - 2**63 + 1, TIMESTAMP_MS + 5)
+    batch = bytes(build_batch([(b"k", None, [], timestamp) for timestamp in timestamps]))
+    ancient, recent = iter_records(rebuild(batch, 1, 2, horizon=horizon))
+    assert ancient.timestamp < -(2**62)
+    assert recent.timestamp == timestamps[2]

@@ -29,6 +29,13 @@ async def test_simple_group_expires_with_its_last_offset() -> None:
         assert list(current.coordinator.groups()) == []
 
 
+async def test_largest_retention_time_does_not_overflow() -> None:
+    rig = GroupRig(offsets_retention_check_interval_ms=1000)
+    await rig.commit("g", 1, retention_time_ms=2**63 - 1)
+    await rig.time.advance(2000)
+    assert await rig.committed("g") == {("t", 0): 1}
+
+
 async def test_commit_can_override_retention() -> None:
     rig = GroupRig(offsets_retention_minutes=100, offsets_retention_check_interval_ms=1000)
     await rig.commit("g", 1, retention_time_ms=5000)

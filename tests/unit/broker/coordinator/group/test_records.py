@@ -113,3 +113,10 @@ async def test_unknown_record_types_are_skipped() -> None:
 def test_truncated_key_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         parse_type_or_version(b"\x00")
+
+
+def test_value_of_unknown_version_is_a_protocol_error():
+    with pytest.raises(ProtocolError):
+        parse_offset_value(b"\0\x63" + bytes(40), record_offset=0)
+    with pytest.raises(ProtocolError):
+        parse_group_value(b"\0\x63" + bytes(40))
