@@ -9,6 +9,7 @@ PROJECT_STAMP := $(VENV)/.project-installed
 COMPILE_STAMP := $(VENV)/.compiled
 DEV_STAMP := $(VENV)/.dev-installed
 BENCH_STAMP := $(VENV)/.bench-installed
+FUZZ_STAMP := $(VENV)/.fuzz-installed
 CLASSPATH := build/jvm-classpath.txt
 JVM_CLASSES := build/jvm-classes.jsa
 
@@ -33,7 +34,7 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
-	bench-isolation bench-tools bench-kafka docs image clean
+	fuzz soak-resources bench-isolation bench-tools bench-kafka docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -48,6 +49,8 @@ help:
 	@echo "make test-pure         run the unit and property tests without the compiled modules"
 	@echo "make test-all          run test, test-pure and test-extended"
 	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
+	@echo "make soak-resources    check memory and descriptors for leaks under churn (30 minutes; see ARGS=--help)"
+	@echo "make fuzz [ARGS=...]   fuzz the decoders and a live broker (about 2 minutes; see ARGS=--help)"
 	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
 	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
 	@echo "make bench-isolation   measure how hostile loads affect another client and memory (see ARGS=--help)"
@@ -87,6 +90,10 @@ $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
 
 $(BENCH_STAMP): requirements-bench.lock | dev
 	@$(PIP) install --quiet --no-deps -r requirements-bench.lock
+	@touch $@
+
+$(FUZZ_STAMP): requirements-fuzz.lock | dev
+	@$(PIP) install --quiet --no-deps -r requirements-fuzz.lock
 	@touch $@
 
 # Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
@@ -144,6 +151,12 @@ soak: setup dev
 		echo "round $$round of $(ROUNDS): SEED=$$seed"; \
 		SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 	done
+
+soak-resources: setup dev
+	$(BIN)/python -m tests.bench.soak $(ARGS)
+
+fuzz: setup dev $(FUZZ_STAMP)
+	$(BIN)/python -m tests.fuzz $(ARGS)
 
 # Includes broker subprocesses. Compiled modules cannot be traced, so this uses pure Python.
 coverage: dev

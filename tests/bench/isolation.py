@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from odradek.protocol.messages import REQUESTS
-from tests.bench import isolation_requests
+from tests.bench import isolation_bombs, isolation_requests
 from tests.bench.kafka import process
 from tests.support import batches
 from tests.support.broker import BrokerProcess
@@ -125,6 +125,10 @@ SCENARIOS = [
     Scenario("amplification", isolation_requests.amplification),
     Scenario("real-partitions", isolation_requests.real_partitions),
     Scenario("many-topics", isolation_requests.many_topics),
+    *(
+        Scenario(f"bombs-{codec}", partial(isolation_bombs.bombs, codec), isolation_bombs.PROPERTIES)
+        for codec in ("gzip", "snappy", "lz4", "zstd")
+    ),
 ]
 
 
