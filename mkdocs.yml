@@ -38,6 +38,7 @@ nav:
           - how-to/retention-and-compaction.md
           - how-to/log-directories.md
           - how-to/quotas.md
+          - how-to/limits.md
           - how-to/tune.md
           - how-to/backup-and-upgrade.md
       - Fix problems:

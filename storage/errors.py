@@ -141,6 +141,10 @@ class AppendRejected(StorageError):
     """Base class of errors caused by the content of an appended batch."""
 
 
+class TooManyProducers(AppendRejected):
+    """A new producer would exceed the producer id limit (POLICY_VIOLATION)."""
+
+
 class CorruptRecord(AppendRejected):
     """The CRC, size field or compressed payload is invalid (CORRUPT_MESSAGE)."""
 

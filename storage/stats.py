@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from odradek.storage.limits import ResourceLimit
+
 
 class StorageStats:
     """Counters for all logs of a broker since startup."""
@@ -17,6 +19,7 @@ class StorageStats:
         "flush_ns",
         "flushes",
         "observe_delivery_lateness",
+        "producer_ids",
         "recovered_segments",
         "rolled_segments",
         "scanned_bytes",
@@ -35,6 +38,7 @@ class StorageStats:
         self.truncations = 0
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
+        self.producer_ids = ResourceLimit()  # replaced by the broker before logs are loaded
         self.flushes = 0
         self.flush_ns = 0
         # Set by monitoring. A topic with scheduled delivery hides each batch from consumers until its timestamp has

@@ -31,6 +31,7 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     storage.UncleanableLog: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.InconsistentTopicId: ErrorCode.INCONSISTENT_TOPIC_ID,
     storage.CorruptRecord: ErrorCode.CORRUPT_MESSAGE,
+    storage.TooManyProducers: ErrorCode.POLICY_VIOLATION,
     storage.RecordTooLarge: ErrorCode.MESSAGE_TOO_LARGE,
     storage.RecordListTooLarge: ErrorCode.RECORD_LIST_TOO_LARGE,
     storage.UnsupportedCompression: ErrorCode.UNSUPPORTED_COMPRESSION_TYPE,

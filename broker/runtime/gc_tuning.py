@@ -20,6 +20,7 @@ LASTING_GROWTH_CHECKS = 60
 LASTING_GROWTH_FACTOR = 1.25
 MAX_TRANSIENT_BLOCKS = 4_000_000
 """Several times what the largest request allocates."""
+FREEZE_STEP_BYTES = 8 * 1024 * 1024
 GcGuard = Callable[[], AbstractContextManager[None]]
 """Creates a context manager to enter around work that allocates many short-lived objects."""
 
@@ -55,14 +56,23 @@ class FullCollectionPolicy:
     Python's own rule counts the objects that have reached the oldest generation, even if they have been freed since, so
     every few large requests would cause a pause. Cyclic garbage stays allocated, so this rule waits for lasting growth.
 
+    Large coordinator and producer state is frozen, so that collections skip it. It has no reference cycles and is still
+    freed when deleted. Unrelated cycles that are frozen with it are never freed, so this happens only at new peaks.
+
     Args:
         count_blocks: Returns the number of allocated memory blocks.
         collect: Runs a full collection.
+        state_bytes: Returns the size of that state, or None while it is being loaded.
     """
 
     def __init__(
-        self, count_blocks: Callable[[], int] = sys.getallocatedblocks, collect: Callable[[], object] = gc.collect
+        self,
+        count_blocks: Callable[[], int] = sys.getallocatedblocks,
+        collect: Callable[[], object] = gc.collect,
+        state_bytes: Callable[[], int | None] = lambda: 0,
     ) -> None:
+        self._state_bytes = state_bytes
+        self._frozen_state_bytes = 0
         self._count_blocks = count_blocks
         self._collect = collect
         self._baseline = count_blocks()  # the smallest heap since the last full collection
@@ -70,10 +80,15 @@ class FullCollectionPolicy:
 
     def check(self) -> None:
         """Collect if necessary. Call this every HEAP_CHECK_INTERVAL_S."""
+        state_bytes = self._state_bytes()
+        if state_bytes is not None and state_bytes > self._frozen_state_bytes + FREEZE_STEP_BYTES:
+            self._frozen_state_bytes = state_bytes
+            gc.freeze()
         blocks = self._count_blocks()  # always 0 with PYTHONMALLOC=malloc, which makes collections periodic
         self._baseline = min(self._baseline, blocks)
         self._grown_checks = self._grown_checks + 1 if blocks >= self._baseline * LASTING_GROWTH_FACTOR else 0
-        if self._grown_checks >= LASTING_GROWTH_CHECKS or blocks > 2 * self._baseline + MAX_TRANSIENT_BLOCKS:
+        is_enormous = state_bytes is not None and blocks > 2 * self._baseline + MAX_TRANSIENT_BLOCKS
+        if self._grown_checks >= LASTING_GROWTH_CHECKS or is_enormous:
             self._collect()
             self._baseline, self._grown_checks = self._count_blocks(), 0
 

@@ -16,6 +16,7 @@ from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 logger = logging.getLogger(__name__)
 
+PRODUCER_BYTES = 500
 HIT_LOG_INTERVAL_MS = 10_000
 RECENT_HIT_MS = 300_000
 
@@ -55,10 +56,22 @@ class ResourceLimits:
         self.producer_ids = configured("odradek.max.producer.ids")
         self.pinned_files = ResourceLimit("pinned.files")  # closed files that responses or flushes keep open
         self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
+        self.measured = (
+            self.groups,
+            self.members,
+            self.offsets,
+            self.transactional_ids,
+            self.open_transactions,
+            self.producer_ids,
+        )
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
 
     def __iter__(self) -> Iterator[ResourceLimit]:
         return (value for value in vars(self).values() if isinstance(value, ResourceLimit))
+
+    def state_bytes(self) -> int:
+        """Return the estimated memory of the coordinator and producer state."""
+        return sum(limit.used * (PRODUCER_BYTES if limit is self.producer_ids else 1) for limit in self.measured)
 
     def log_hits(self, now_ms: float) -> None:
         """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.

@@ -120,6 +120,12 @@ class Broker:
         """The monitoring port, or None if HTTP is disabled."""
         return self._monitoring.port
 
+    def state_bytes(self) -> int | None:
+        """Return the estimated memory of the coordinator and producer state, or None while it is being loaded."""
+        if self._coordinators is None or not self._coordinators.is_usage_known:
+            return None
+        return self._runtime.limits.state_bytes()
+
     async def start(self) -> None:
         """Start all components. On failure, those already started are stopped.
 
@@ -356,6 +362,9 @@ class Broker:
             create_dispatcher(controller_routes) if network.socket_server.controller_listeners else None,
         )
         runtime.scheduler.schedule_periodic("limits", LIMIT_CHECK_INTERVAL_MS, self._check_limits)
+        runtime.scheduler.schedule_periodic(
+            "usage", LIMIT_CHECK_INTERVAL_MS, self._coordinators.update_usage, initial_delay_ms=0
+        )
 
     def _check_limits(self) -> None:
         self._network.socket_server.reclaim_resources()

@@ -114,6 +114,7 @@ class StorageComponents:
         self.fs = PosixFileSystem(self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files)
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         stats = StorageStats()
+        stats.producer_ids = limits.producer_ids
         stats.observe_delivery_lateness = runtime.stats.deliveries.observe_lateness
         page_cache = PageCacheBudget(default_page_cache_bytes())
         self.logs = LogManager(

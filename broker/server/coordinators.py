@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 from odradek.broker.api.errors import lookup_error_code
@@ -20,6 +21,7 @@ from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_del
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter, TransactionVerifier
+from odradek.broker.runtime.usage import Usage, UsageMeter
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
@@ -62,6 +64,7 @@ class CoordinatorComponents:
             transaction_version=lambda: transaction_version(controller.image),
             to_error_code=lookup_error_code,
             run_in_executor=run_in_executor,
+            limits=runtime.limits,
         )
         self.verifier = TransactionVerifier(
             partitions=partitions,
@@ -84,8 +87,26 @@ class CoordinatorComponents:
             image=runtime.image,
             consumer_config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_consumer_group_config),
             run_in_executor=run_in_executor,
+            limits=runtime.limits,
         )
         self.marker_writer.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
+
+        def measure_usage() -> Iterator[Usage]:
+            for group_shard in self.groups.shards():
+                yield from group_shard.measure_usage()
+            for transaction_shard in self.transactions.shards():
+                yield from transaction_shard.measure_usage()
+            for partition in list(partitions):
+                yield runtime.limits.producer_ids, partition.log.producer_count
+
+        self.is_usage_known = False  # whether all state has been loaded and measured
+        self._usage_meter = UsageMeter(runtime.limits, measure_usage, runtime.clock.monotonic_ns)
+
+    async def update_usage(self) -> None:
+        """Measure the usage of the memory limits, if that is due."""
+        is_loaded = not (self.groups.is_loading or self.transactions.is_loading)
+        await self._usage_meter.maybe_measure(force=is_loaded and not self.is_usage_known)
+        self.is_usage_known = is_loaded
 
     @property
     def image(self) -> MetadataImage:

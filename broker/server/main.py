@@ -100,7 +100,7 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
         listener.on_failure(format_startup_error(failure))
         return 1
     freeze_startup_objects()  # also enables garbage collection, which is disabled during startup
-    _check_heap_periodically(FullCollectionPolicy())
+    _check_heap_periodically(FullCollectionPolicy(state_bytes=broker.state_bytes))
     broker.log_started()
     listener.on_ready(broker)
     await broker.wait_for_shutdown_request()

@@ -327,3 +327,19 @@ groups:
           summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptors"
           description: "At the file descriptor limit, the broker cannot accept connections or open segments."
           runbook: docs/how-to/alerts.md#odradekfiledescriptors
+      - alert: OdradekLimitNear
+        expr: odradek_limit_used{job="odradek"} / odradek_limit_max{job="odradek"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of {{ $labels.limit }}"
+          description: "At this limit, the broker will delay or reject clients."
+          runbook: docs/how-to/alerts.md#odradeklimitnear
+      - alert: OdradekLimitReached
+        expr: rate(odradek_limit_hits_total{job="odradek"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has reached the limit {{ $labels.limit }}"
+          description: "The broker is delaying or rejecting clients."
+          runbook: docs/how-to/alerts.md#odradeklimitreached

@@ -326,7 +326,11 @@ class LogAppender:
             or segment.is_index_full
             or last_offset - segment.base_offset > MAX_RELATIVE_OFFSET
         ):
-            segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp)
+            try:
+                segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp)
+            except StorageFailure:
+                state.producers.on_append_failed(header, state.clock.now_ms())
+                raise
             segment_size = segment.log.size
 
         marker = read_txn_marker(header, batch) if header.attributes & CONTROL_BIT and header.producer_id >= 0 else None
@@ -345,6 +349,7 @@ class LogAppender:
                 self._prepare_abort(segment, header.producer_id)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
+            state.producers.on_append_failed(header, state.clock.now_ms())
             raise self._undo_append(segment, segment_size, base_offset, error) from error
         if marker is None:
             state.producers.append_at(header, base_offset)
@@ -475,9 +480,11 @@ class LogAppender:
         state = self._state
         segment = state.segments.active
         config, now_ms = state.config, state.clock.now_ms()
-        if not should_roll(segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms):
-            return segment
         try:
+            if not should_roll(
+                segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms
+            ):
+                return segment
             return roll(state, max(first_offset, state.offsets.log_end_offset))
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error

@@ -151,6 +151,7 @@ class PartitionLog:
             deletions=FileDeletionQueue() if deletions is None else deletions,
             page_cache=PageCacheBudget() if page_cache is None else page_cache,
         )
+        producers.limit = state.stats.producer_ids
         parameters = LoadParameters(recovery_point, log_start_offset, high_watermark, clean)
         local_progress = LoadProgress()
         try:
@@ -502,6 +503,22 @@ class PartitionLog:
 
     # --- producers ---
 
+    @property
+    def producer_count(self) -> int:
+        """The number of producers that count towards the producer id limit."""
+        return self._state.producers.count
+
+    def admit_producer(self, producer_id: int) -> None:
+        """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
+
+        Args:
+            producer_id: The marker's producer.
+
+        Raises:
+            TooManyProducers: The producer is new and the limit has been reached.
+        """
+        self._state.producers.admit(producer_id)
+
     def active_producers(self) -> Iterator[ProducerStateEntry]:
         """Iterate over the producer state entries, for DescribeProducers.
 
@@ -640,6 +657,7 @@ class PartitionLog:
         paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(sys.maxsize)]
         deletions.schedule(monotonic_ms(state.clock), paths)
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
+        state.producers.limit = stats.producer_ids
         state.recopy_from_offset = None
         for segment in state.segments:
             segment.release_files()  # reopened and tracked on next use

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from odradek.storage.errors import TooManyProducers
 from odradek.storage.log.reader import FetchSlice, LogReader
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
@@ -46,6 +47,10 @@ class LogTransactions:
         producers = self._state.producers
         if producers.has_ongoing_transaction(request.producer_id, request.producer_epoch):
             return None
+        try:
+            producers.admit(request.producer_id)
+        except TooManyProducers:
+            return None  # the append reports the error, and cannot succeed without a guard
         return producers.verifications.get_or_create_guard(request, self._state.clock.now_ms())
 
     @contextmanager

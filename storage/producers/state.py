@@ -26,9 +26,11 @@ from odradek.storage.errors import (
     InvalidProducerEpoch,
     InvalidTxnState,
     OutOfOrderSequence,
+    TooManyProducers,
     TransactionCoordinatorFenced,
 )
-from odradek.storage.producers.verification import VerificationTracker
+from odradek.storage.limits import ResourceLimit
+from odradek.storage.producers.verification import VerificationRequest, VerificationTracker
 from odradek.storage.types import BATCHES_TO_RETAIN, NO_OFFSET, AppendOrigin, TopicPartition
 
 NO_COORDINATOR_EPOCH: Final = -1
@@ -39,6 +41,9 @@ logger: Final = logging.getLogger(__name__)
 DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
+GUARANTEED_PRODUCERS: Final = 32
+"""A partition accepts this many producers even if other partitions have used up the producer id limit."""
+
 _CLIENT: Final = AppendOrigin.CLIENT
 _COORDINATOR: Final = AppendOrigin.COORDINATOR
 _REPLICATION: Final = AppendOrigin.REPLICATION
@@ -186,6 +191,7 @@ class ProducerStateManager:
         "_unreplicated_txns",
         "expiration_ms",
         "last_snapshot_offset",
+        "limit",
         "map_end_offset",
         "producers",
         "topic_partition",
@@ -208,6 +214,45 @@ class ProducerStateManager:
         # yet.
         self._unreplicated_txns: dict[int, int] = {}
         self.verifications = VerificationTracker()
+        self.limit = ResourceLimit()  # shared by all partitions; set by PartitionLog
+
+    @property
+    def count(self) -> int:
+        """The number of producers, including those whose first batch is not appended yet."""
+        return len(self.producers) + len(self.verifications)
+
+    def admit(self, producer_id: int) -> None:
+        """Count a producer if it is new.
+
+        Args:
+            producer_id: The producer that a client wants to use.
+
+        Raises:
+            TooManyProducers: The limit, or this partition's quarter of it, has been reached.
+        """
+        if producer_id in self.producers or producer_id in self.verifications:
+            return
+        limit = self.limit
+        if self.count >= GUARANTEED_PRODUCERS and (limit.used >= limit.maximum or self.count >= limit.maximum // 4):
+            limit.hit_count += 1
+            raise TooManyProducers(f"Partition {self.topic_partition} has too many producer ids for the limit {limit}")
+        limit.used += 1
+
+    def on_append_failed(self, header: BatchHeader, now_ms: int) -> None:
+        """Keep a new producer's later batches from overtaking a batch that it will retry.
+
+        Args:
+            header: The batch that failed with a retriable error.
+            now_ms: Current time in epoch milliseconds.
+        """
+        producer_id = header.producer_id
+        if producer_id >= 0 and producer_id not in self.producers and not header.attributes & _TRANSACTIONAL_OR_CONTROL:
+            try:
+                self.admit(producer_id)
+            except TooManyProducers:
+                return  # its later batches are rejected too
+            request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False)
+            self.verifications.get_or_create_guard(request, now_ms)
 
     # --- appends ---
 
@@ -234,6 +279,10 @@ class ProducerStateManager:
         if producer_id < 0:
             return None
         entry = self.producers.get(producer_id)
+        if entry is None and origin in (_CLIENT, _COORDINATOR) and not header.attributes & CONTROL_BIT:
+            self.admit(producer_id)
+            if not header.attributes & TRANSACTIONAL_BIT:
+                self.verifications.check_sequence(header, producer_has_batches=False)  # see on_append_failed
         if header.attributes & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
             duplicate = self._check_transactional(entry, header, origin)
             if duplicate is not None:
@@ -341,6 +390,7 @@ class ProducerStateManager:
         entry = self.producers.get(producer_id)
         if entry is None:
             entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
+            self.verifications.invalidate(producer_id)
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)

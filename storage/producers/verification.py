@@ -129,5 +129,8 @@ class VerificationTracker:
         """
         self._guards_by_producer_id, self.is_required = previous._guards_by_producer_id, previous.is_required
 
+    def __contains__(self, producer_id: int) -> bool:
+        return producer_id in self._guards_by_producer_id
+
     def __len__(self) -> int:
         return len(self._guards_by_producer_id)

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from odradek.protocol.messages import REQUESTS
 from tests.bench import isolation_bombs, isolation_requests
+from tests.bench import isolation_memory, isolation_requests
 from tests.bench.kafka import process
 from tests.support import batches
 from tests.support.broker import BrokerProcess
@@ -129,6 +130,12 @@ SCENARIOS = [
         Scenario(f"bombs-{codec}", partial(isolation_bombs.bombs, codec), isolation_bombs.PROPERTIES)
         for codec in ("gzip", "snappy", "lz4", "zstd")
     ),
+    Scenario("memory-partial-frames", isolation_memory.partial_frames),
+    Scenario("memory-unread-responses", isolation_memory.unread_responses),
+    Scenario("memory-transactional-ids", isolation_memory.transactional_ids),
+    Scenario("memory-groups", isolation_memory.groups),
+    Scenario("memory-offsets", isolation_memory.offsets),
+    Scenario("memory-descriptors", isolation_memory.descriptors, should_start=False),
 ]
 
 

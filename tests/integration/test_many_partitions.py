@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import batches
 from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.raw_client import RawClient, produce_values
+from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 
@@ -22,8 +22,10 @@ DESCRIPTORS = 512
 class FdLimitedBroker(BrokerProcess):
     """A broker with a low hard limit on open files."""
 
+    descriptors = DESCRIPTORS
+
     def command(self) -> list[str]:
-        return ["sh", "-c", f'ulimit -n {DESCRIPTORS} && exec "$@"', "sh", *super().command()]
+        return ["sh", "-c", f'ulimit -n {self.descriptors} && exec "$@"', "sh", *super().command()]
 
 
 @pytest.fixture
@@ -80,3 +82,23 @@ def test_partition_count_is_not_limited_by_file_descriptors(broker: FdLimitedBro
     assert broker.stop() == 0
     broker.start()
     assert re.search(rf"logs loaded dir=\S+ count={PARTITIONS} clean=True", broker.log_text())
+
+
+def test_more_partitions_than_descriptors_are_flushed_and_fetched_without_errors(tmp_path: Path) -> None:
+    broker = FdLimitedBroker(tmp_path, {"log.flush.interval.messages": "1"})
+    broker.descriptors = PARTITIONS - 50
+    broker.start()
+    try:
+        with RawClient((broker.host, broker.port)) as client:
+            client.create_topic("many", PARTITIONS)
+            produce_to_all(client, "v")
+            unread = set(range(PARTITIONS))
+            while unread:
+                topics = [{"topic": "many", "partitions": [fetch_row(index, 0) for index in unread]}]
+                results = client.request("fetch", 11, **fetch_values(topics, version=11)).responses[0].partitions
+                assert {result.error_code for result in results} == {0}
+                assert any(result.records for result in results)
+                unread -= {result.partition_index for result in results if result.records}
+    finally:
+        broker.close()
+    assert broker.logged_errors() == []

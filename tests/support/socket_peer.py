@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
+from typing import Any
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
 from odradek.broker.runtime.tasks import TaskOwner
 from tests.support.partition_host import LISTENER
 
 
-def create_resources(dispatcher: Dispatcher) -> ConnectionResources:
+def create_resources(dispatcher: Dispatcher, **memory: Any) -> ConnectionResources:
     """Return resources for connections that send no file regions."""
-    return ConnectionResources(dispatcher, TaskOwner("test"), 100 << 20, None, lambda connection: None)
+    return ConnectionResources(dispatcher, TaskOwner("test"), 100 << 20, None, lambda connection: None, **memory)
 
 
 class SocketPeer:

@@ -15,6 +15,7 @@ from odradek.broker.api.telemetry.otlp import MAX_PAYLOAD_BYTES, DataPoint, Malf
 from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.api.telemetry.subscriptions import (
     ACCEPTED_CODECS,
+    MAX_MATCHABLE_ATTRIBUTE_LENGTH,
     RESERVED_INSTANCE_IDS,
     ClientInstanceMetadata,
     ClientMetricsManager,
@@ -150,10 +151,11 @@ class TelemetryApi:
 
 
 def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
+    length = MAX_MATCHABLE_ATTRIBUTE_LENGTH + 1  # a truncated value still matches no subscription
     return ClientInstanceMetadata(
-        context.client_id,
-        context.software_name,
-        context.software_version,
+        context.client_id[:length],
+        context.software_name[:length],
+        context.software_version[:length],
         context.client_host,
         context.client_port,
     )

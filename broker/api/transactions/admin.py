@@ -214,6 +214,7 @@ class PartitionTransactionsApi:
 
     async def _write_marker(self, marker: WritableTxnMarker, tp: TopicPartition, context: RequestContext) -> ErrorCode:
         try:
+            self._partitions.get(*tp).log.admit_producer(marker.producer_id)
             await self._marker_writer.write_marker(
                 tp,
                 marker.producer_id,

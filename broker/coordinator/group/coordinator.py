@@ -56,6 +56,7 @@ from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.builders import build_per_group_config
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
@@ -102,6 +103,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         image: Returns the current cluster metadata.
         consumer_config: Returns the current broker-wide consumer group config.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
+        limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
     """
 
@@ -124,6 +126,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         image: Callable[[], MetadataImage],
         consumer_config: Callable[[], ConsumerGroupConfig],
         run_in_executor: RunInExecutor,
+        limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
     ) -> None:
         # Set before the base class is initialized, because shards depend on them.
@@ -138,6 +141,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             now_ms=now_ms,
             new_uuid=new_uuid,
             to_error_code=to_error_code,
+            limits=limits,
         )
         self._verifier = verifier
         self._new_uuid = new_uuid
@@ -384,9 +388,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
-        return await self._runtime.execute(
-            partition, lambda shard: shard.consumer_manager.membership.heartbeat(request)
-        )
+        return await self._runtime.execute(partition, lambda shard: shard.consumer_group_heartbeat(request))
 
     def _partition_for_member_request(self, group_id: str) -> int:
         """Return the group's partition, raising UnknownMemberId if the offsets topic does not exist."""
@@ -601,10 +603,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             raise CoordinatorLoadInProgress
         for shard in self.shards():
             yield from list(shard.all_groups())
-
-    def shards(self) -> list[GroupCoordinatorShard]:
-        """Return the active shards, so that a caller can scan the groups one shard at a time."""
-        return [self._runtime.get_shard(partition) for partition in self._runtime.active_partitions()]
 
     async def delete_groups(self, group_ids: Sequence[str]) -> dict[str, ErrorCode]:
         """Delete empty groups and their offsets.

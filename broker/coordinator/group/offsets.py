@@ -12,7 +12,8 @@ Mirrors Kafka's OffsetMetadataManager.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from sys import getsizeof
+from typing import Final, NamedTuple
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
@@ -21,6 +22,11 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
 
+OFFSET_BYTES: Final = 250
+TOPIC_BYTES: Final = 450
+"""The estimated memory for each topic of a group, excluding its name and offsets."""
+SHORT_METADATA_LENGTH: Final = 64
+"""Metadata up to this length is not counted, so that ordinary commits continue at the limit."""
 NO_OFFSET = -1
 
 PartitionOffsets = dict[int, CommittedOffset]
@@ -134,6 +140,27 @@ class OffsetMetadataManager:
             return OffsetFetchPartitionResult(key.partition)
         return OffsetFetchPartitionResult(key.partition, committed.offset, committed.leader_epoch, committed.metadata)
 
+    # -- memory estimates --
+
+    def growth_bytes(self, group_id: str, topic: str, partition: int, metadata: str, is_first_of_topic: bool) -> int:
+        """Estimate how much memory a commit adds."""
+        partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
+        size = _offset_bytes(metadata)
+        if partitions is None:
+            return size + TOPIC_BYTES + len(topic) if is_first_of_topic else size
+        existing = partitions.get(partition)
+        return size if existing is None else max(0, size - _offset_bytes(existing.metadata))
+
+    def measure_committed(self, group_id: str) -> Iterator[int]:
+        """Yield the estimated memory of a group's offsets, topic by topic."""
+        for topic, partitions in list(self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items()):
+            yield TOPIC_BYTES + len(topic) + sum(_offset_bytes(committed.metadata) for committed in partitions.values())
+
+    def measure_pending(self) -> Iterator[int]:
+        """Yield the estimated memory of each open transaction's offsets."""
+        for pending in list(self._pending_by_producer.values()):
+            yield sum(pending_offset_bytes(key.group_id, committed.metadata) for key, committed in pending.items())
+
     # -- deleting ---------------------------------------------------------------------------------------------------
 
     def tombstones_for_group(self, group_id: str) -> Iterator[CoordinatorRecord]:
@@ -212,6 +239,15 @@ class OffsetMetadataManager:
             del topics[key.topic]
             if not topics:
                 del self._offsets_by_group[key.group_id]
+
+
+def _offset_bytes(metadata: str) -> int:
+    return OFFSET_BYTES + (getsizeof(metadata) if len(metadata) > SHORT_METADATA_LENGTH else 0)
+
+
+def pending_offset_bytes(group_id: str, metadata: str) -> int:
+    """Estimate the memory of an offset in an open transaction, including its key."""
+    return TOPIC_BYTES + len(group_id) + _offset_bytes(metadata)
 
 
 def _filter_by_topic_id(committed: CommittedOffset | None, topic_id: bytes) -> CommittedOffset | None:

@@ -16,11 +16,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import (
+    ApiError,
     CoordinatorError,
     GroupIdNotFound,
     IllegalGeneration,
     NonEmptyGroup,
     StaleMemberEpoch,
+    acquire_or_reject,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.classic.manager import ClassicGroupManager, Rebalancer
@@ -42,8 +44,17 @@ from odradek.broker.coordinator.group.consumer.records import (
     ConsumerGroupReplayer,
     consumer_group_tombstones,
 )
+from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
-from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets
+from odradek.broker.coordinator.group.limits import (
+    admit_group,
+    admit_heartbeat,
+    admit_join,
+    admit_sync,
+    group_bytes,
+    measure_members,
+)
+from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
 from odradek.broker.coordinator.group.records import (
     GROUP_TYPE,
     LEGACY_OFFSET_TYPE,
@@ -65,12 +76,15 @@ from odradek.broker.coordinator.group.records import (
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
+from odradek.broker.runtime.usage import Usage
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
 
 logger = logging.getLogger(__name__)
 
+MAX_COMMIT_KEY_BYTES = 16 * 1024 * 1024
+"""Every offset record repeats the group id, so a small request could otherwise allocate gigabytes."""
 NO_RETENTION_TIME = -1
 
 _new_tuple = tuple.__new__
@@ -133,6 +147,7 @@ class GroupCoordinatorShard:
         self.classic_groups: dict[str, ClassicGroup] = {}
         self.consumer_groups: dict[str, ConsumerGroup] = {}
         self.offsets = OffsetMetadataManager()
+        self._limits = context.limits
         self._stats = context.stats
         self._to_error_code = context.to_error_code
         self._rebalancer = Rebalancer(self.classic_groups, config, timers, now_ms, submit, self.offsets.has_offsets)
@@ -174,6 +189,23 @@ class GroupCoordinatorShard:
         """
         yield from self.classic_groups.values()
         yield from self.consumer_groups.values()
+
+    def measure_usage(self) -> Iterator[Usage]:
+        """Yield parts of the estimated memory. The shard may change between two parts."""
+        limits = self._limits
+        for group in list(self.all_groups()):
+            yield limits.groups, group_bytes(group.group_id)
+            for size in measure_members(group):
+                yield limits.members, size
+            for size in self.offsets.measure_committed(group.group_id):
+                yield limits.offsets, size
+        for size in self.offsets.measure_pending():
+            yield limits.open_transactions, size
+
+    def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
+        """Handle ConsumerGroupHeartbeat."""
+        admit_heartbeat(self._limits, self.find_group(request.group_id), request)
+        return self.consumer_manager.membership.heartbeat(request)
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
@@ -271,6 +303,7 @@ class GroupCoordinatorShard:
     def join(self, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
         """Dispatch JoinGroup by group type."""
         group = self.consumer_groups.get(request.group_id)
+        admit_join(self._limits, self.find_group(request.group_id), request)
         if group is None:
             return self.classic_manager.join(request, respond)
         return self.consumer_manager.classic_member_handler.join(group, request, respond)
@@ -279,6 +312,9 @@ class GroupCoordinatorShard:
         """Dispatch SyncGroup by group type."""
         group = self.consumer_groups.get(request.group_id)
         if group is None:
+            classic_group = self.classic_groups.get(request.group_id)
+            if classic_group is not None and classic_group.leader_id == request.member_id:
+                admit_sync(self._limits, classic_group, request)
             return self.classic_manager.sync(request, respond)
         return self.consumer_manager.classic_member_handler.sync(group, request, respond)
 
@@ -324,7 +360,7 @@ class GroupCoordinatorShard:
             )
             if member is not None:
                 member.refresh_session()
-        return self._build_commit_result(request)
+        return self._build_commit_result(request, is_transactional=False)
 
     def commit_transactional_offsets(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
         """Commit offsets in a transaction. Unlike in `commit_offsets`, the member id is optional.
@@ -348,7 +384,7 @@ class GroupCoordinatorShard:
             )
         elif request.generation_id >= 0:
             raise IllegalGeneration
-        return self._build_commit_result(request)
+        return self._build_commit_result(request, is_transactional=True)
 
     def _validate_consumer_group_commit(
         self, group: ConsumerGroup, request: CommitRequest, *, is_transactional: bool
@@ -362,24 +398,38 @@ class GroupCoordinatorShard:
             supports_member_epochs=request.supports_member_epochs,
         )
 
-    def _build_commit_result(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
+    def _build_commit_result(
+        self, request: CommitRequest, *, is_transactional: bool
+    ) -> CoordinatorResult[list[ErrorCode]]:
         now_ms = self._now_ms()
         has_expiry = request.retention_time_ms != NO_RETENTION_TIME
         expire_timestamp_ms = min(now_ms + request.retention_time_ms, (1 << 63) - 1) if has_expiry else NO_TIMESTAMP
         group_id, max_metadata_bytes = request.group_id, self._config.offset_metadata_max_bytes
         codes: list[ErrorCode] = []
         records: list[CoordinatorRecord] = []
+        if len(group_id) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
+            raise ApiError(ErrorCode.INVALID_COMMIT_OFFSET_SIZE, "the group id is too long for this many offsets")
+        growth_bytes, previous_topic = 0, ""
         for entry in request.entries:
             topic, topic_id, partition, offset, leader_epoch, metadata = entry
             if metadata and java_string_length(metadata) > max_metadata_bytes:
                 codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
                 continue
             codes.append(ErrorCode.NONE)
+            growth_bytes += self.offsets.growth_bytes(group_id, topic, partition, metadata, topic != previous_topic)
+            previous_topic = topic
             committed = _new_tuple(
                 CommittedOffset,
                 (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, NO_RECORD_OFFSET),
             )
             records.append(offset_record(_new_tuple(OffsetKey, (group_id, topic, partition)), committed))
+        if growth_bytes:
+            if self.find_group(group_id) is None:
+                admit_group(self._limits, group_id)
+            acquire_or_reject(self._limits.offsets, growth_bytes, ErrorCode.POLICY_VIOLATION)
+        if is_transactional:
+            size = sum(pending_offset_bytes(group_id, entry.metadata[:max_metadata_bytes]) for entry in request.entries)
+            acquire_or_reject(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         self._stats.offset_commits += len(records)
         return CoordinatorResult(codes, records)
 

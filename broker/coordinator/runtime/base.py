@@ -130,6 +130,15 @@ class Coordinator(ABC, Generic[S]):
         self._runtime.unload_all()
         self._timers.close()
 
+    def shards(self) -> list[S]:
+        """Return the shards that have been loaded."""
+        return [self._runtime.get_shard(partition) for partition in self._runtime.active_partitions()]
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether any shard is still loading."""
+        return self._runtime.is_loading
+
     def count_partitions(self) -> Counter[str]:
         """Return the number of partitions in each `CoordinatorState`, keyed by the state's string value."""
         return self._runtime.count_by_state()

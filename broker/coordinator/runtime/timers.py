@@ -13,6 +13,8 @@ import heapq
 from collections.abc import Callable
 from typing import Protocol
 
+MIN_PURGE_SIZE = 1_024
+
 
 class Cancellable(Protocol):
     """Handle for a scheduled callback."""
@@ -34,9 +36,10 @@ class TimeSource(Protocol):
 class Timer:
     """A restartable one-shot timer. `deadline_ms` is None while it is not running."""
 
-    __slots__ = ("_callback", "_queue", "deadline_ms", "heap_entry_due_ms")
+    __slots__ = ("_args", "_callback", "_queue", "deadline_ms", "heap_entry_due_ms")
 
-    def __init__(self, queue: TimerQueue, callback: Callable[[], None]) -> None:
+    def __init__(self, queue: TimerQueue, callback: Callable[..., None], args: tuple[object, ...]) -> None:
+        self._args = args
         self._queue = queue
         self._callback = callback
         self.deadline_ms: float | None = None
@@ -58,7 +61,7 @@ class Timer:
     def fire(self) -> None:
         """Run the callback."""
         self.deadline_ms = None
-        self._callback()
+        self._callback(*self._args)
 
 
 class TimerQueue:
@@ -70,20 +73,32 @@ class TimerQueue:
         self._heap: list[tuple[float, int, Timer]] = []
         # Tie-breaker: heap entries with the same due time are popped in insertion order.
         self._sequence = 0
+        self._purge_size = MIN_PURGE_SIZE
         self._wakeup_handle: Cancellable | None = None
         self._wakeup_at_ms = 0.0
 
-    def create_timer(self, callback: Callable[[], None]) -> Timer:
+    def create_timer(self, callback: Callable[..., None], *args: object) -> Timer:
         """Create a timer without starting it."""
-        return Timer(self, callback)
+        return Timer(self, callback, args)
 
     def enqueue(self, timer: Timer, at_ms: float) -> None:
         """Add a heap entry for the timer, invalidating its previous entry."""
+        if len(self._heap) >= self._purge_size:
+            self._purge_cancelled()
         timer.heap_entry_due_ms = at_ms
         self._sequence += 1
         heapq.heappush(self._heap, (at_ms, self._sequence, timer))
         if self._wakeup_handle is None or at_ms < self._wakeup_at_ms:
             self._schedule_wakeup(at_ms)
+
+    def _purge_cancelled(self) -> None:
+        """Remove unused entries, which would otherwise accumulate until their client-chosen timeouts."""
+        for _, _, timer in self._heap:
+            if timer.deadline_ms is None:
+                timer.heap_entry_due_ms = None
+        self._heap = [entry for entry in self._heap if entry[2].heap_entry_due_ms == entry[0]]
+        heapq.heapify(self._heap)
+        self._purge_size = max(MIN_PURGE_SIZE, 2 * len(self._heap))
 
     def fire_due(self) -> None:
         """Fire all expired timers in the order of their heap entries, then schedule the next wakeup."""

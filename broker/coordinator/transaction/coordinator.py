@@ -48,6 +48,7 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionMetadata,
 )
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
@@ -131,6 +132,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Returns the finalized transaction.version.
         to_error_code: Maps an exception to its Kafka error code.
         run_in_executor: Runs regex matching off the event loop.
+        limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
     """
 
@@ -152,9 +154,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Callable[[], int],
         to_error_code: Callable[[BaseException], ErrorCode],
         run_in_executor: RunInExecutor,
+        limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
     ) -> None:
         self._log = log
+        self._limits = limits or ResourceLimits()
         self._time_source = time_source
         self._config = config
         self._producer_id_manager = producer_ids
@@ -184,7 +188,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
 
     def _new_shard(self, partition: int) -> TransactionShard:
-        return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared)
+        return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared, self._limits)
 
     def _partition_for(self, transactional_id: str) -> int:
         if not transactional_id and not self._is_closed:

@@ -13,9 +13,11 @@ Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from sys import getsizeof
 from typing import TypeVar
 
+from odradek.broker.coordinator.errors import acquire_or_reject
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.coordinator.transaction import rules
 from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions
@@ -33,10 +35,16 @@ from odradek.broker.coordinator.transaction.state import (
     prepare_complete,
     producer_after_completion,
 )
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
+
+TRANSACTIONAL_ID_BYTES = 400
+PARTITION_BYTES = 200
+"""The estimated memory for one partition of an open transaction."""
 
 R = TypeVar("R")
 
@@ -56,7 +64,9 @@ class TransactionShard:
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
         on_prepared: PreparedCallback,
+        limits: ResourceLimits,
     ) -> None:
+        self._limits = limits
         self.partition = partition
         self._now_ms = now_ms
         self._transaction_version = transaction_version
@@ -113,6 +123,16 @@ class TransactionShard:
         """Return an error code per partition: NONE if it is in the producer's transaction."""
         return rules.verify_partitions(self.transactions.get(transactional_id), producer, partitions)
 
+    def measure_usage(self) -> Iterator[Usage]:
+        """Yield parts of the estimated memory. The shard may change between two parts."""
+        transactions = self.transactions
+        yield (
+            self._limits.transactional_ids,
+            TRANSACTIONAL_ID_BYTES * len(transactions) + sum(map(getsizeof, transactions)),
+        )
+        partition_count = sum(len(transaction.partitions) for transaction in transactions.values())
+        yield self._limits.open_transactions, PARTITION_BYTES * partition_count
+
     def timed_out_ids(self) -> list[str]:
         """Return the transactional ids whose ongoing transactions have timed out."""
         now_ms = self._now_ms()
@@ -142,6 +162,9 @@ class TransactionShard:
         """Initialize a producer. The response is None if an ongoing transaction must be aborted first."""
         context = self._transition_context(transactional_id, new_producer_id)
         updated = rules.init_producer_id(self.transactions.get(transactional_id), expected, timeout_ms, context)
+        if transactional_id not in self.transactions:
+            size = TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id)
+            acquire_or_reject(self._limits.transactional_ids, size, ErrorCode.POLICY_VIOLATION)
         return self._begin_transition(
             transactional_id, updated, None if updated.state in PREPARED_STATES else updated.producer
         )
@@ -159,6 +182,9 @@ class TransactionShard:
         updated = rules.add_partitions(
             current, producer, partitions, version, self._transition_context(transactional_id)
         )
+        if current is not None and updated is not None:
+            size = PARTITION_BYTES * (len(updated.partitions) - len(current.partitions))
+            acquire_or_reject(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         return CoordinatorResult(None) if updated is None else self._begin_transition(transactional_id, updated, None)
 
     def end_transaction(

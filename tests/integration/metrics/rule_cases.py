@@ -213,5 +213,14 @@ CASES = (
     ),
     Case("OdradekEventLoopLags", 20, buckets(LOOP, "", growing_from(10, 300), growing_from(10, 600))),
     Case("OdradekMemoryNearLimit", 20, {series("process_resident_memory_bytes"): step_change(10, 1e8, 9.5e8)}),
+    Case(
+        "OdradekLimitNear",
+        20,
+        {
+            series("odradek_limit_used", 'limit="l"'): step_change(10, 1, 9),
+            series("odradek_limit_max", 'limit="l"'): constant(10),
+        },
+    ),
+    Case("OdradekLimitReached", 15, {series("odradek_limit_hits_total", 'limit="l"'): growing_from(10, 1)}),
     Case("OdradekFileDescriptors", 20, {series("process_open_fds"): step_change(10, 100, 17_000)}),
 )

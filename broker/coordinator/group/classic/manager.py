@@ -79,7 +79,14 @@ class Rebalancer:
         self._config = config
         self._timers = timers
         self._now_ms = now_ms
-        self._submit = submit
+
+        def submitting(operation: Callable[..., CoordinatorResult[None]]) -> Callable[..., None]:
+            return lambda *ids: submit(partial(operation, *ids))
+
+        # Shared by all timers, because closures per group would double the memory of a group.
+        self._submit_join_timeout = submitting(self._on_join_timeout)
+        self._submit_sync_timeout = submitting(self._on_sync_timeout)
+        self._submit_session_timeout = submitting(self.expire_session)
 
     # -- factories --
 
@@ -88,16 +95,13 @@ class Rebalancer:
         return ClassicGroup(
             group_id,
             now_ms=self._now_ms(),
-            join_timer=self._create_timer(lambda: self._on_join_timeout(group_id)),
-            sync_timer=self._create_timer(lambda: self._on_sync_timeout(group_id)),
+            join_timer=self._timers.create_timer(self._submit_join_timeout, group_id),
+            sync_timer=self._timers.create_timer(self._submit_sync_timeout, group_id),
         )
 
     def create_session_timer(self, group_id: str, member_id: str) -> Timer:
         """Create the session timer for a member or pending member."""
-        return self._create_timer(lambda: self.expire_session(group_id, member_id))
-
-    def _create_timer(self, operation: Callable[[], CoordinatorResult[None]]) -> Timer:
-        return self._timers.create_timer(partial(self._submit, operation))
+        return self._timers.create_timer(self._submit_session_timeout, group_id, member_id)
 
     # -- join phase -------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCac
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 
@@ -25,7 +26,9 @@ class ConsumerGroupContext:
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         to_error_code: Callable[[BaseException], ErrorCode],
+        limits: ResourceLimits | None = None,
     ) -> None:
+        self.limits = limits or ResourceLimits()
         self.to_error_code = to_error_code
         self.classic_group_max_size = config.max_size
         self.config: ConsumerGroupConfig = config.consumer

@@ -17,7 +17,9 @@ from odradek.broker.network.connection import (
     SHARED_BUFFER_BYTES,
     PendingRequest,
 )
+from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.storage.limits import ResourceLimit
 from tests.support.loop_clock import advance_loop_time
 from tests.support.socket_peer import SocketPeer, create_resources
 
@@ -94,7 +96,10 @@ def random_requests(rng: random.Random, client: int) -> list[bytes]:
 @pytest.mark.parametrize("round_number", range(40))
 async def test_random_schedule(rng: random.Random, round_number: int, caplog: pytest.LogCaptureFixture) -> None:
     dispatcher = ModelDispatcher(rng)
-    resources = create_resources(dispatcher)
+    request_limit, response_limit = ResourceLimit("", (-1, -1, 1, 1 << 20)[round_number % 4]), ResourceLimit()
+    resources = create_resources(
+        dispatcher, request_memory=RequestMemory(request_limit), response_memory=ResponseMemory(response_limit)
+    )
     responses = {}
     for client in range(3):
         peer, requests = SocketPeer(resources), random_requests(rng, client)
@@ -123,6 +128,7 @@ async def test_random_schedule(rng: random.Random, round_number: int, caplog: py
         for peer, expected in responses.items():
             await peer.exchange()
             assert peer.responses == expected and not peer.connection.closed
+        assert request_limit.used == response_limit.used == 0
     finally:
         for peer in responses:
             peer.close()

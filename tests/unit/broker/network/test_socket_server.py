@@ -396,3 +396,10 @@ async def test_connection_reset_before_accept_is_not_an_error(
     (bound,) = harness.open()
     assert await harness.round_trip(await harness.connect(bound), b"hello")
     assert (errors, reset_socket.fileno()) == ([], -1)
+
+
+async def test_idle_timeout_closes_a_client_that_stops_reading(harness: ServerHarness) -> None:
+    (bound,) = harness.open(connections_max_idle_ms=30)
+    harness.echo.execute = lambda data, context: [bytes(32 << 20)]
+    await harness.round_trip(await harness.connect(bound), b"hello")
+    await harness.wait_until(lambda: harness.server.connection_count == 0)

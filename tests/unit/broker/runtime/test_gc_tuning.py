@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from odradek.broker.runtime.gc_tuning import FullCollectionPolicy, gc_disabled
+from odradek.broker.runtime.gc_tuning import FREEZE_STEP_BYTES, FullCollectionPolicy, gc_disabled
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
@@ -34,3 +34,13 @@ def test_full_collection_needs_lasting_or_enormous_growth(heap_sizes: list[int],
         heap.append(size)
         policy.check()
     assert len(collections) == expected
+
+
+def test_state_is_frozen_only_at_new_peaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, frozen_at, step = [], [], FREEZE_STEP_BYTES
+    monkeypatch.setattr(gc, "freeze", lambda: frozen_at.append(sizes[-1]))
+    policy = FullCollectionPolicy(state_bytes=lambda: sizes[-1])
+    for size in (None, 0, 2 * step, 0, None, 2 * step, 4 * step):
+        sizes.append(size)
+        policy.check()
+    assert frozen_at == [2 * step, 4 * step]

@@ -9,6 +9,7 @@ import pytest
 from odradek.broker.api.fetch.sessions import (
     EVICTABLE_AFTER_IDLE_MS,
     MAX_EPOCH,
+    MAX_UNKNOWN_PARTITIONS,
     FetchSession,
     FetchSessionCache,
 )
@@ -16,6 +17,7 @@ from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import PartitionResult, decode_fetch_request
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic
+from odradek.storage.limits import ResourceLimit
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13
@@ -151,3 +153,21 @@ def test_full_cache_evicts_smaller_or_idle_session(idle_ms: int, new_session_siz
     assert create_session(cache, *partitions).is_cached is is_created
     assert len(cache) == 1
     assert cache.evicted_count == int(is_created)
+
+
+def test_session_cannot_grow_through_unknown_partitions() -> None:
+    cache = FetchSessionCache(10, count(1).__next__, Clock(), count_partitions=lambda: 1)
+    for unknown in ([("b", index) for index in range(MAX_UNKNOWN_PARTITIONS + 1)], [("b" * 250, 0)]):
+        session = create_session(cache, ("a", 0))
+        assert resolve(cache, request(*unknown, session_id=session.id, epoch=1)) is ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+        assert not create_session(cache, ("a", 0), *unknown).is_cached
+        assert cache.partition_count == 0
+
+
+def test_partition_limit_evicts_only_idle_sessions() -> None:
+    clock = Clock()
+    cache = FetchSessionCache(10, count(1).__next__, clock, ResourceLimit("", 2))
+    first = create_session(cache, ("a", 0), ("a", 1))
+    assert not create_session(cache, ("a", 0)).is_cached and first.is_cached
+    clock.now_ms += EVICTABLE_AFTER_IDLE_MS + 1
+    assert create_session(cache, ("a", 0)).is_cached and not first.is_cached

@@ -2,7 +2,7 @@
 
 import pytest
 
-from odradek.broker.coordinator.runtime.timers import TimerQueue
+from odradek.broker.coordinator.runtime.timers import MIN_PURGE_SIZE, TimerQueue
 from tests.support.sim.groups import SimTime
 
 
@@ -86,3 +86,17 @@ async def test_wall_clock_jump_does_not_affect_timers() -> None:
     time.wall_offset_ms -= 3_600_000
     await time.advance(100)
     assert fired == [100]
+
+
+async def test_cancelled_timers_do_not_accumulate() -> None:
+    time = SimTime()
+    queue, fired = TimerQueue(time), []
+    timers = [queue.create_timer(fired.append, index) for index in range(3 * MIN_PURGE_SIZE)]
+    timers[0].start(100)
+    for timer in timers[1:]:
+        timer.start(100)
+        timer.cancel()
+    assert len(queue._heap) <= MIN_PURGE_SIZE
+    timers[1].start(200)
+    await time.advance(200)
+    assert fired == [0, 1]

@@ -1,0 +1,70 @@
+"""Periodic measurement of the state that the coordinator and producer id limits cover.
+
+Requests add their estimated growth to a limit, and nothing subtracts from it. Instead, the state is measured again from
+time to time, so that no deletion, expiration or failed write can make the usage drift.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.storage.limits import ResourceLimit
+
+Usage = tuple[ResourceLimit, int]
+"""A part of the usage of a limit."""
+
+URGENT_BYTES_PER_CALL = 128 * 1024 * 1024
+"""The average amount of state to measure per call while a limit is being reached. This bounds the CPU cost."""
+GROWING_BYTES_PER_CALL = URGENT_BYTES_PER_CALL // 8
+IDLE_BYTES_PER_CALL = URGENT_BYTES_PER_CALL // 128
+BYTES_PER_PART = 1_024
+"""The fixed cost of measuring a part, such as a partition without producers."""
+
+
+class UsageMeter:
+    """Corrects the usage of the limits in `ResourceLimits.measured`.
+
+    Args:
+        limits: The broker's limits.
+        measure: Yields the usage in small parts. The state may change between two parts.
+        monotonic_ns: Monotonic clock.
+    """
+
+    def __init__(
+        self, limits: ResourceLimits, measure: Callable[[], Iterable[Usage]], monotonic_ns: Callable[[], int]
+    ) -> None:
+        self._limits = limits
+        self._measure = measure
+        self._monotonic_ns = monotonic_ns
+        self._previous = dict.fromkeys(limits.measured, (0, 0))  # usage and hit count
+        self._remaining_bytes = 0
+
+    async def maybe_measure(self, *, force: bool) -> None:
+        """Measure the state if that is due. Call about once per second.
+
+        Args:
+            force: Measure now, because state has been loaded.
+        """
+        self._remaining_bytes -= max(map(self._bytes_per_call, self._previous))
+        if self._remaining_bytes > 0 and not force:
+            return
+        # Applying differences preserves what requests acquire during the measurement.
+        corrections = {limit: -limit.used for limit in self._previous}
+        time_slice = TimeSlice(self._monotonic_ns)
+        self._remaining_bytes = 0
+        for limit, amount in self._measure():
+            corrections[limit] += amount
+            self._remaining_bytes += BYTES_PER_PART
+            await time_slice.maybe_yield()
+        for limit, correction in corrections.items():
+            limit.used += correction
+            self._previous[limit] = limit.used, limit.hit_count
+        self._remaining_bytes += self._limits.state_bytes()
+
+    def _bytes_per_call(self, limit: ResourceLimit) -> int:
+        used, hit_count = self._previous[limit]
+        if limit.hit_count > hit_count or limit.used - used > max(0, limit.maximum - used) // 8:
+            return URGENT_BYTES_PER_CALL
+        return GROWING_BYTES_PER_CALL if limit.used > used else IDLE_BYTES_PER_CALL

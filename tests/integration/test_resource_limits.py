@@ -1,0 +1,150 @@
+"""Limits on coordinator and producer state, and running out of file descriptors."""
+
+import resource
+import time
+
+import pytest
+
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.producers.state import GUARANTEED_PRODUCERS
+from tests.support import batches
+from tests.support.broker import is_reference_run
+from tests.support.groups import RawClassicMember, find_coordinator
+from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
+
+REJECTED = ErrorCode.POLICY_VIOLATION
+
+
+def connect(broker):
+    return RawClient((broker.host, broker.port))
+
+
+def produce_as(client, producer_id, *, sequence=0, partition=0):
+    batch = batches.from_values(
+        "v", timestamp=int(time.time() * 1000), producer_id=producer_id, producer_epoch=0, base_sequence=sequence
+    )
+    return client.produce("t", batch, partition)
+
+
+def join_consumer_group(client, group):
+    return client.request(
+        "consumer_group_heartbeat",
+        1,
+        group_id=group,
+        member_id="m",
+        member_epoch=0,
+        rebalance_timeout_ms=30_000,
+        subscribed_topic_names=["t"],
+        topic_partitions=[],
+    )
+
+
+def test_state_above_the_limits_is_loaded_and_usable_but_cannot_grow(broker_factory):
+    broker = broker_factory()
+    with connect(broker) as client:
+        client.create_topic("t", 2)
+        client.create_topic("other")
+        find_coordinator(client, "g")
+        member = RawClassicMember(client, "g")
+        member.become_stable()
+        assert member.commit("t", 5) == join_consumer_group(client, "c").error_code == 0
+        RawProducer(client, "old").init()
+        for producer_id in range(100, 140):
+            assert produce_as(client, producer_id).error_code == 0
+    for name in ("groups", "group.members", "group.offsets", "transactional.ids", "open.transactions"):
+        broker.properties[f"odradek.{name}.max.bytes"] = "1"
+    broker.properties["odradek.max.producer.ids"] = "1"
+    broker.restart()
+    with connect(broker) as client:
+        member.client = client
+        for group in ("g", "c", "new"):
+            find_coordinator(client, group)
+        assert 5 in fetch_offset(client, "g", "t", stable=False)
+        member.become_stable()
+        assert member.commit("t", 6) == join_consumer_group(client, "c").error_code == 0
+        assert member.commit("other", 6) == REJECTED
+        assert RawClassicMember(client, "g").try_join().error_code == ErrorCode.GROUP_MAX_SIZE_REACHED
+        assert RawClassicMember(client, "new").try_join().error_code == REJECTED
+        assert "odradek.groups.max.bytes" in join_consumer_group(client, "new").error_message
+
+        producer = RawProducer(client, "old").init()
+        assert init_producer_id(client, "new").error_code == REJECTED
+        response = client.request(
+            "add_offsets_to_txn",
+            3,
+            transactional_id="old",
+            producer_id=producer.producer_id,
+            producer_epoch=producer.epoch,
+            group_id="g",
+        )
+        assert response.error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
+
+        assert produce_as(client, 139).base_offset == 39  # still detected as a duplicate
+        assert produce_as(client, 139, sequence=1).base_offset == 40
+        assert "odradek.max.producer.ids" in produce_as(client, 140).error_message
+        assert write_marker(client, "t", 141, 0) == REJECTED
+        codes = [produce_as(client, 100 + index, partition=1).error_code for index in range(GUARANTEED_PRODUCERS + 1)]
+        assert codes == [0] * GUARANTEED_PRODUCERS + [REJECTED]
+
+
+def test_group_limit_is_reported_and_deletion_frees_it(broker_factory):
+    broker = broker_factory({"odradek.groups.max.bytes": "15000"})
+    with connect(broker) as client:
+        client.create_topic("t")
+        first, second = (RawClassicMember(client, letter * 10_000) for letter in "ab")
+        find_coordinator(client, first.group)
+        assert (first.commit("t", 0), second.commit("t", 0)) == (0, REJECTED)
+        metrics = broker.http_get("/metrics")
+        assert 'odradek_limit_hits_total{limit="odradek.groups.max.bytes"} 1\n' in metrics
+        assert "a" * 200 in metrics and first.group not in metrics
+        client.request("delete_groups", 1, groups_names=[first.group])
+        eventually(lambda: second.commit("t", 0) == 0, what="free space")
+    eventually(lambda: "limit reached odradek.groups.max.bytes=15000" in broker.log_text(), what="warning")
+    eventually(lambda: "odradek.groups.max.bytes" in broker.http_get("/"), what="health issue")
+
+
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
+def test_broker_recovers_from_having_no_descriptors(broker_factory):
+    broker = broker_factory(
+        {
+            "log.flush.offset.checkpoint.interval.ms": "20",
+            "log.retention.check.interval.ms": "20",
+            "log.initial.task.delay.ms": "0",
+            "log.cleaner.backoff.ms": "20",
+        }
+    )
+
+    def record(index):
+        return batches.build([batches.Record(b"v", key=b"%d" % index, timestamp=1_000 * (index + 1))])
+
+    with connect(broker) as client, connect(broker) as admin, connect(broker) as other:
+        client.create_topic("t", **{"segment.ms": "1", "cleanup.policy": "compact", "flush.ms": "1"})
+        for index in range(3):
+            client.append("t", record(index))
+        client.fetch_all("t")
+        limits = resource.prlimit(broker.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        try:
+            assert client.produce("t", record(3)).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+            admin.send(
+                "create_topics",
+                7,
+                topics=[{"name": "new", "num_partitions": 1, "replication_factor": 1}],
+                timeout_ms=30_000,
+            )
+            late = connect(broker)
+            other.send("produce", 9, **produce_values("t", {0: batches.from_values("v", codec=batches.ZSTD)}))
+            other.expect_close()  # the compression library cannot be imported
+            eventually(lambda: client.fetch("t", 0).error_code == ErrorCode.KAFKA_STORAGE_ERROR, what="failed fetch")
+            eventually(lambda: "limit reached file.descriptors" in broker.log_text(), what="warning")
+        finally:
+            resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, limits)
+        assert admin.receive("create_topics", 7)[1].topics[0].error_code == 0
+        with late:
+            assert late.append("new", batches.from_values("v", codec=batches.ZSTD)) == 0
+        assert client.append("t", record(3)) == 3
+        assert len(batches.parse_records(client.fetch_all("t"))) == 4
+    assert broker.stop() == 0

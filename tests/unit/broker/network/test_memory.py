@@ -1,0 +1,113 @@
+"""The limits on request and response memory."""
+
+import asyncio
+
+import pytest
+
+from odradek.broker.network.memory import RequestMemory, ResponseMemory
+from odradek.storage.limits import ResourceLimit
+from tests.support.socket_peer import SocketPeer, create_resources
+
+MIB = 1 << 20
+TIMEOUT_S = 3_600
+
+
+class Server:
+    """Responds to "big" with 2 MiB and to anything else with "ok"."""
+
+    def __init__(self):
+        self.requests, self.responses = ResourceLimit("", 8 * MIB), ResourceLimit("", 5 * MIB)
+        self.memory = RequestMemory(self.requests)
+        self.resources = create_resources(
+            self, request_memory=self.memory, response_memory=ResponseMemory(self.responses)
+        )
+        self.peers = []
+
+    def monotonic_ns(self):
+        return 0
+
+    def execute(self, frame, context):
+        body = bytes(2 * MIB) if frame == b"big" else b"ok"
+        return [len(body).to_bytes(4, "big") + body]
+
+    def connect(self):
+        self.peers.append(SocketPeer(self.resources))
+        return self.peers[-1]
+
+    async def send(self, size, *, missing=0):
+        peer = self.connect()
+        peer.unsent += size.to_bytes(4, "big") + bytes(size - missing)
+        await peer.exchange()
+        return peer
+
+
+@pytest.fixture
+async def server():
+    server = Server()
+    yield server
+    for peer in server.peers:
+        peer.close()
+    assert server.requests.used == server.responses.used == 0
+
+
+def is_closed_after(peer, seconds):
+    return peer.connection.close_if_stalled(peer.connection.last_active + seconds, TIMEOUT_S, False)
+
+
+async def test_half_sent_frames_wait_their_turn_while_smaller_requests_progress(server):
+    peers = [await server.send(6 * MIB, missing=3 * MIB) for _ in range(5)]
+    assert [bool(peer.unsent) for peer in peers] == [False, True, True, True, True]
+    for size in (10, MIB):
+        assert (await server.send(size)).responses == [b"ok"]
+    peers.pop(1).close()
+    for peer in peers:
+        assert server.requests.used <= server.requests.maximum
+        peer.unsent += bytes(3 * MIB)
+        await peer.exchange()
+        assert peer.responses == [b"ok"]
+
+
+async def test_size_prefixes_alone_do_not_block_producers(server):
+    for _ in range(10):
+        await server.send(MIB, missing=MIB)
+    assert (await server.send(MIB)).responses == [b"ok"]
+
+
+async def test_partial_small_frames_count_towards_the_limit(server):
+    for _ in range(80):
+        await server.send(120_000, missing=1)
+    assert 0 < server.requests.used <= server.requests.maximum and server.requests.hit_count
+    assert (await server.send(1_000)).responses == [b"ok"]
+
+
+async def test_stalled_frame_times_out_sooner_if_another_waits(server):
+    stalled = await server.send(2 * MIB, missing=1)
+    assert not is_closed_after(stalled, TIMEOUT_S / 2)
+    waiting = await server.send(2 * MIB, missing=1)
+    assert not is_closed_after(waiting, TIMEOUT_S * 2)
+    assert is_closed_after(stalled, TIMEOUT_S / 2)
+    await waiting.exchange()
+    assert not waiting.unsent and is_closed_after(waiting, TIMEOUT_S * 2)
+
+
+async def test_buffer_pool_is_released_only_when_idle(server):
+    for _ in range(3):
+        await server.send(MIB)
+        server.memory.release_idle_pool()
+        assert server.memory.buffer_pool
+    server.memory.release_idle_pool()
+    assert not server.memory.buffer_pool
+
+
+async def test_response_limit_closes_the_longest_stalled_connection(server):
+    peers = [server.connect() for _ in range(3)]
+    for peer in peers:
+        peer.queue(b"big")
+        peer.write()
+        for _ in range(20):
+            await asyncio.sleep(0)
+    assert [peer.connection.closed for peer in peers] == [True, False, False]
+    for peer in peers[1:]:
+        while peer.connection.is_busy():
+            await peer.exchange()
+    assert server.responses.used == 0 and server.responses.hit_count == 1
