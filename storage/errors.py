@@ -58,7 +58,8 @@ class StorageFailure(StorageError):
 
         An operation that can fail in this way must leave the log in a state from which it can be retried.
         """
-        return isinstance(self.__cause__, OSError) and self.__cause__.errno in DESCRIPTOR_ERRNOS
+        cause = self.__cause__ or self.__context__  # mypyc ignores `raise ... from`
+        return isinstance(cause, OSError) and cause.errno in DESCRIPTOR_ERRNOS
 
 
 class DirLocked(StorageError):

@@ -7,6 +7,7 @@ modules call each other directly, so either all of them are loaded or none. ODRA
 In addition to passing `mypy --strict`, a compiled module must not:
 
 - bind two exception types to the same `except ... as` name in one function;
+- rely on `raise ... from`, which sets only `__context__` and not `__cause__`;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
 - test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);
 - let `i64` arithmetic leave the int64 range, where compiled code wraps and Python does not. `int + i64` is an `i64`, so
