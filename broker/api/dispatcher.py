@@ -22,7 +22,7 @@ from odradek.broker.network.route import EncodedResponse, RequestContext, Route
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
-from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_shortage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.slicing import TimeSlice
@@ -142,7 +142,8 @@ class _RouteEntry:
         self.stats.failed_count += 1
         if isinstance(failure, CloseConnection):
             return failure.with_traceback(None)  # its frames would keep the request and response in a reference cycle
-        logger.error(
+        logger.log(
+            logging.WARNING if is_descriptor_shortage(failure) else logging.ERROR,
             "request failed api=%s version=%d reason=%s",
             self.route.api_key.name, context.api_version, failure, exc_info=exc_info_if_unexpected(failure),
         )  # fmt: skip

@@ -19,8 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from odradek.protocol.messages import REQUESTS
-from tests.bench import isolation_bombs, isolation_requests
-from tests.bench import isolation_memory, isolation_requests
+from tests.bench import isolation_bombs, isolation_memory, isolation_requests
 from tests.bench.kafka import process
 from tests.support import batches
 from tests.support.broker import BrokerProcess

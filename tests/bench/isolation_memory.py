@@ -120,6 +120,11 @@ def offsets(run: Run) -> None:
     with run.connect() as client, run.measure("loading those offsets"):
         while client.request("list_groups", 0).error_code:
             time.sleep(0.1)
+    with run.measure("scraping the lag of those offsets"):
+        run.outcome = f"{len(run.broker.http_get('/metrics')) // MIB} MiB"
+    with run.connect() as client, run.measure("deleting their topic"):
+        client.delete_topic("t")
+        time.sleep(5)
 
 
 def descriptors(run: Run) -> None:

@@ -158,7 +158,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         max_batch_bytes: int = 1_000_000,
     ) -> None:
         self._log = log
-        self._limits = limits or ResourceLimits()
+        self._limits = limits
         self._time_source = time_source
         self._config = config
         self._producer_id_manager = producer_ids

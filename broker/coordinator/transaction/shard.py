@@ -64,9 +64,9 @@ class TransactionShard:
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
         on_prepared: PreparedCallback,
-        limits: ResourceLimits,
+        limits: ResourceLimits | None = None,
     ) -> None:
-        self._limits = limits
+        self._limits = limits or ResourceLimits()
         self.partition = partition
         self._now_ms = now_ms
         self._transaction_version = transaction_version
