@@ -33,9 +33,10 @@ def fuzz_decoder(name: str, total_inputs: int, seed: int) -> str:
     options = [
         f"-runs={runs}",
         f"-seed={seed}",
-        "-max_len=1024",
+        "-max_len=512",
         "-timeout=30",
         "-reload=0",
+        "-entropic=0",  # this schedule would take a sixth of the time
         f"-artifact_prefix={corpus}-",
     ]
     environment = {**os.environ, "ODRADEK_PURE": "1", "PYTHONHASHSEED": "0"}

@@ -43,7 +43,7 @@ _PLAUSIBLE: dict[str, list[Any]] = {
     r"(group_ids?|groups|groups_names):": ["g0", "g1", *"abcdefgh"],
     r"JoinGroupRequest.member_id:": [""],
     r"member_id:": ["", "m0", "m1"],
-    r"mechanism:": [1, 2],
+    r"mechanism:int": [1, 2],
     r"partition(s|_index|_indexes)?:|\.index:": [0, 1],
     r"instance_id:string": [None, None, None, "i0", "i1"],
     r"protocol_type:": ["consumer"],
