@@ -170,10 +170,10 @@ class OffsetMetadataManager:
 
     def tombstones_for_topics(self, topics: frozenset[str]) -> Iterator[CoordinatorRecord]:
         """Yield tombstones for the offsets of these topics in all groups."""
-        for group_id, group_offsets in self._offsets_by_group.items():
+        for group_id, group_offsets in self._offsets_by_group.copy().items():
             if group_id not in self._open_transactions_by_group:
                 for topic in topics.intersection(group_offsets):
-                    for partition in group_offsets[topic]:
+                    for partition in list(group_offsets[topic]):
                         yield offset_tombstone(OffsetKey(group_id, topic, partition))
         for group_id in self._open_transactions_by_group:
             for key in self._offset_keys(group_id):

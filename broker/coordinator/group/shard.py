@@ -73,7 +73,12 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
+from odradek.broker.coordinator.runtime.interfaces import (
+    CoordinatorRecord,
+    CoordinatorResult,
+    SubmitOperation,
+    bulk_result,
+)
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.runtime.usage import Usage
@@ -462,39 +467,44 @@ class GroupCoordinatorShard:
 
     def delete_topic_offsets(self, topics: frozenset[str]) -> CoordinatorResult[None]:
         """Delete the offsets of the given topics in all groups."""
-        records = list(self.offsets.tombstones_for_topics(topics))
-        self._stats.offset_deletions += len(records)
-        return CoordinatorResult(None, records, is_atomic=False)
+        return bulk_result(None, self._count_deletions(self.offsets.tombstones_for_topics(topics)))
+
+    def _count_deletions(self, tombstones: Iterator[CoordinatorRecord]) -> Iterator[CoordinatorRecord]:
+        for tombstone in tombstones:
+            self._stats.offset_deletions += 1
+            yield tombstone
 
     def expire_offsets(self) -> CoordinatorResult[None]:
         """Delete expired offsets, and empty groups that have no offsets left."""
+        return bulk_result(None, self._expired_tombstones())
+
+    def _expired_tombstones(self) -> Iterator[CoordinatorRecord]:
         now_ms = self._now_ms()
         retention_ms = self._config.offsets_retention_minutes * 60_000
-        records: list[CoordinatorRecord] = []
-        for group in self.all_groups():
+        offset_count = group_count = 0
+        for group in list(self.all_groups()):
             group_id = group.group_id
             expired = list(expired_offsets(group, self.offsets, now_ms=now_ms, retention_ms=retention_ms))
-            records.extend(offset_tombstone(key) for key in expired)
+            remaining_count = sum(map(len, self.offsets.get_group_offsets(group_id).values())) - len(expired)
+            yield from map(offset_tombstone, expired)
+            offset_count += len(expired)
             self._stats.offset_expirations += len(expired)
             if not group.is_empty or self.offsets.has_open_transactions(group_id):
                 continue
             if isinstance(group, ClassicGroup) and group.pending_members:
                 continue
-            remaining_count = sum(
-                len(partitions) for partitions in self.offsets.get_group_offsets(group_id).values()
-            ) - len(expired)
             if not remaining_count:
-                records.extend(_group_metadata_tombstones(group))
-        if records:
-            logger.info("deleting expired offsets and groups tombstones=%d", len(records))
-        return CoordinatorResult(None, records, is_atomic=False)
+                group_count += 1
+                yield from list(_group_metadata_tombstones(group))
+        if offset_count or group_count:
+            logger.info("deleting expired offsets and groups offsets=%d groups=%d", offset_count, group_count)
 
     # -- groups -----------------------------------------------------------------------------------------------------
 
     def delete_groups(self, group_ids: Sequence[str]) -> CoordinatorResult[dict[str, ErrorCode]]:
         """Delete empty groups and their offsets, responding with one error code per group."""
         codes: dict[str, ErrorCode] = {}
-        records: list[CoordinatorRecord] = []
+        groups: list[AnyGroup] = []
         for group_id in group_ids:
             group = self.find_group(group_id)
             try:
@@ -505,11 +515,13 @@ class GroupCoordinatorShard:
                 codes[group_id] = self._to_error_code(error)
                 continue
             codes[group_id] = ErrorCode.NONE
-            offset_tombstones = list(self.offsets.tombstones_for_group(group_id))
-            self._stats.offset_deletions += len(offset_tombstones)
-            records.extend(offset_tombstones)
-            records.extend(_group_metadata_tombstones(group))
-        return CoordinatorResult(codes, records, is_atomic=False)
+            groups.append(group)
+        return bulk_result(codes, self._group_tombstones(groups))
+
+    def _group_tombstones(self, groups: list[AnyGroup]) -> Iterator[CoordinatorRecord]:
+        for group in groups:
+            yield from self._count_deletions(self.offsets.tombstones_for_group(group.group_id))
+            yield from list(_group_metadata_tombstones(group))
 
     def delete_empty_consumer_group(self, group_id: str) -> CoordinatorResult[None]:
         """Delete an empty consumer group, keeping its offsets, before a classic member joins."""

@@ -13,8 +13,9 @@ Mirrors Kafka's CoordinatorShard and CoordinatorResult.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from odradek.broker.partition.partition import TransactionMarker
@@ -76,6 +77,7 @@ class CoordinatorResult(Generic[R]):
         on_written: Called with the status of the write.
         replay_records: False if the operation updates the state itself, either directly or in `on_written`.
         is_atomic: False if the records may be split across batches, as in bulk deletions.
+        more_records: Produces further records on demand. No other operation on the shard runs in the meantime.
     """
 
     response: R
@@ -83,6 +85,19 @@ class CoordinatorResult(Generic[R]):
     on_written: WriteCallback | None = None
     replay_records: bool = True
     is_atomic: bool = True
+    more_records: Iterator[CoordinatorRecord] | None = None
+
+
+INLINE_BULK_RECORDS = 64
+"""Small, because all shards may start a bulk deletion in the same event loop iteration."""
+
+
+def bulk_result(response: R, records: Iterator[CoordinatorRecord]) -> CoordinatorResult[R]:
+    """Return a result that is written in steps. `records` must tolerate the replay of those it has yielded."""
+    first = list(islice(records, INLINE_BULK_RECORDS))
+    return CoordinatorResult(
+        response, first, is_atomic=False, more_records=records if len(first) == INLINE_BULK_RECORDS else None
+    )
 
 
 SubmitOperation = Callable[[Callable[[], CoordinatorResult[None]]], None]

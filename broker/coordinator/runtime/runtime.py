@@ -22,6 +22,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from enum import Enum
+from itertools import islice
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -60,6 +61,7 @@ RECORD_OVERHEAD_BYTES = 32
 MAX_SHARED_BATCH_BYTES = 256 * 1024
 """Size limit for a batch that combines several commands. Larger batches only delay the responses."""
 
+BULK_STEP_RECORDS = 500
 MAX_CHUNK_RECORDS = 2_000
 """Writes that need not be atomic are split into chunks of this size, between which the event loop runs."""
 
@@ -301,6 +303,7 @@ class CoordinatorWriter(Generic[S]):
         self._wall_clock_ms = wall_clock_ms
         self._to_error_code = to_error_code
         self._max_batch_bytes = max_batch_bytes
+        self._bulk_step_lock = asyncio.Lock()  # lets one shard per event loop iteration continue a bulk result
 
     async def drain(self, context: CoordinatorContext[S]) -> None:
         """Run and write all queued operations. Yields to the event loop only if an append has to wait."""
@@ -388,11 +391,32 @@ class CoordinatorWriter(Generic[S]):
             results = [operation.result for operation in operations if operation.result is not None]
             records = [record for result in results for record in result.records]
             is_atomic = all(result.is_atomic for result in results)
-        transaction = operations[0].transaction
+        started_ms = self._monotonic_ms()
+        code = await self._append_and_replay(context, operations[0], records, is_atomic=is_atomic)
+        while records and first_result.more_records is not None and code is ErrorCode.NONE:
+            async with self._bulk_step_lock:
+                await asyncio.sleep(0)
+            if context.state is not CoordinatorState.ACTIVE:
+                code = ErrorCode.NOT_COORDINATOR
+            elif records := list(islice(first_result.more_records, BULK_STEP_RECORDS)):
+                code = await self._append_and_replay(context, operations[0], records, is_atomic=False)
+        self._stats.write_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+        for operation in operations:
+            operation.complete(code)
+
+    async def _append_and_replay(
+        self,
+        context: CoordinatorContext[S],
+        operation: CoordinatorOperation[S],
+        records: Sequence[CoordinatorRecord],
+        *,
+        is_atomic: bool,
+    ) -> ErrorCode:
+        assert operation.result is not None
+        transaction = operation.transaction
         verification = None if transaction is None else transaction.verification
         producer_id = NO_PRODUCER_ID if transaction is None else transaction.producer_id
         code = ErrorCode.NONE
-        started_ms = self._monotonic_ms()
         for chunk in self._split_records(records, is_atomic=is_atomic):
             try:
                 batch = self._build_batch(chunk, context.partition, transaction)
@@ -411,13 +435,11 @@ class CoordinatorWriter(Generic[S]):
             if context.state is not CoordinatorState.ACTIVE:
                 code = ErrorCode.NOT_COORDINATOR
                 break
-            if first_result.replay_records:
+            if operation.result.replay_records:
                 replay = context.shard.replay
                 for offset, record in enumerate(chunk, start=next_offset - len(chunk)):
                     replay(record, offset=offset, producer_id=producer_id)
-        self._stats.write_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-        for operation in operations:
-            operation.complete(code)
+        return code
 
     def _split_records(
         self, records: Sequence[CoordinatorRecord], *, is_atomic: bool

@@ -97,6 +97,7 @@ async def test_topic_deletion_writes_tombstones_in_bounded_batches() -> None:
         await rig.commit(f"group-{n}", n)
     before = rig.log.batch_count()
     rig.coordinator.on_topics_deleted(["t"])
+    assert rig.coordinator.group_stats.offset_deletions < 100, "the rest must wait for a later event loop iteration"
     await settle()
     await settle()
     assert rig.log.batch_count() > before + 2
