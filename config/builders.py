@@ -192,6 +192,7 @@ def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
         flush_offset_checkpoint_interval_ms=get("log.flush.offset.checkpoint.interval.ms"),
         flush_start_offset_checkpoint_interval_ms=get("log.flush.start.offset.checkpoint.interval.ms"),
         high_watermark_checkpoint_interval_ms=get("replica.high.watermark.checkpoint.interval.ms"),
+        scrub_bytes_per_second=get("odradek.log.scrub.bytes.per.second"),
         initial_task_delay_ms=get("log.initial.task.delay.ms"),
         recovery_threads_per_data_dir=get("num.recovery.threads.per.data.dir"),
         dir_failure_timeout_ms=get("log.dir.failure.timeout.ms"),

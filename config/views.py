@@ -45,6 +45,7 @@ class LogConfig:
     flush_ms: int = LONG_MAX
     flush_on_append: bool = False
     validate_on_open: bool = True
+    quarantine_bytes: int = 268_435_456
     # Retention: any negative value is "unlimited".
     retention_ms: int = 604_800_000
     retention_bytes: int = -1
@@ -161,6 +162,7 @@ class LogManagerConfig(NamedTuple):
     dir_failure_timeout_ms: int = 30_000
     producer_id_expiration_ms: int = 86_400_000
     producer_id_expiration_check_interval_ms: int = 600_000
+    scrub_bytes_per_second: int = 4_194_304
 
 
 class AlterLogDirsConfig(NamedTuple):
@@ -354,6 +356,7 @@ class VerificationConfig(NamedTuple):
 _BROKER_ONLY_FIELDS = (
     "flush_on_append",
     "validate_on_open",
+    "quarantine_bytes",
     "read_buffer_cap_bytes",
     "read_ahead_max_bytes",
     "timestamp_scan_window_bytes",

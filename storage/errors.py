@@ -248,6 +248,10 @@ class TransactionCoordinatorFenced(ProducerStateError):
     """A transaction marker has a stale coordinator epoch (TRANSACTION_COORDINATOR_FENCED)."""
 
 
+class CheckPending(StorageError):
+    """The result depends on a segment that is being checked. The partition's waiters are woken afterwards."""
+
+
 class LogClosed(StorageError):
     """The log was closed or deleted; nothing can be read from or written to it."""
 

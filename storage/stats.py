@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from odradek.storage.limits import ResourceLimit
+from odradek.storage.types import TopicPartition
 
 
 class StorageStats:
@@ -13,6 +14,7 @@ class StorageStats:
     __slots__ = (
         "appended_batches",
         "appended_bytes",
+        "damaged_partitions",
         "deleted_bytes",
         "deleted_segments",
         "duplicate_batches",
@@ -21,8 +23,11 @@ class StorageStats:
         "observe_delivery_lateness",
         "producer_ids",
         "recovered_segments",
+        "request_check",
+        "restored_batches",
         "rolled_segments",
         "scanned_bytes",
+        "scrubbed_bytes",
         "truncated_bytes",
         "truncations",
     )
@@ -41,6 +46,11 @@ class StorageStats:
         self.producer_ids = ResourceLimit()  # replaced by the broker before logs are loaded
         self.flushes = 0
         self.flush_ns = 0
+        self.restored_batches = 0
+        self.scrubbed_bytes = 0
+        self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since
+        # Set by the log scrubber; see `ensure_trusted`. Without it, segments are checked in the calling thread.
+        self.request_check: Callable[[TopicPartition], None] | None = None
         # Set by monitoring. A topic with scheduled delivery hides each batch from consumers until its timestamp has
         # passed. When such a batch becomes visible, this is called with the number of milliseconds by which it is late.
         self.observe_delivery_lateness: Callable[[int], None] = _ignore_delivery_lateness

@@ -28,6 +28,7 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     storage.CorruptIndex: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.IndexTooSmall: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.CorruptSnapshot: ErrorCode.KAFKA_STORAGE_ERROR,
+    storage.CheckPending: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.UncleanableLog: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.InconsistentTopicId: ErrorCode.INCONSISTENT_TOPIC_ID,
     storage.CorruptRecord: ErrorCode.CORRUPT_MESSAGE,

@@ -1,15 +1,16 @@
 """Opens the metadata log at startup, after checking its integrity.
 
-The check runs before log recovery, which would truncate the log at the first corrupt byte. Metadata records are flushed
-before they are acknowledged, so a crash can only damage unacknowledged records at the end of the log. Corruption that
-is followed by a valid batch, or an empty log after the first quorum epoch, therefore means that committed metadata was
-lost. Continuing would drop topics and treat their logs as stray logs, so startup fails and an operator must intervene.
+The check runs before log recovery, which would skip or truncate damage. Metadata records are flushed before they are
+acknowledged, so a crash can only tear unacknowledged records at the end of the log. Any other damage, or an empty log
+after the first quorum epoch, therefore means that committed metadata was lost. Continuing would drop topics and treat
+their logs as stray logs, so startup fails and an operator must intervene.
 """
 
 from __future__ import annotations
 
 import os.path
 from collections.abc import Callable
+from contextlib import closing
 
 from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
 from odradek.broker.metadata.controller.topics import TopicControlContext
@@ -24,28 +25,32 @@ from odradek.broker.metadata.log import (
     read_quorum_state,
     replay_as_sole_voter,
 )
-from odradek.broker.metadata.replay import iter_valid_batches, list_segments
+from odradek.broker.metadata.replay import list_segments
 from odradek.broker.metadata.snapshot import MetadataRetention, list_snapshots, read_bootstrap_records
 from odradek.broker.metadata.takeover import check_can_serve
 from odradek.config.builders import build_group_coordinator_config, build_transaction_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig
-from odradek.protocol.records.batch import HEADER_SIZE, MAGIC_V2, has_valid_crc, parse_header
-from odradek.protocol.records.errors import RecordsError
-from odradek.storage.checkpoints.metadata_files import has_zookeeper_format
+from odradek.storage.checkpoints.metadata_files import has_clean_shutdown, has_zookeeper_format
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.reconciliation import resolve_meta_properties
 from odradek.storage.env.clock import Clock, Rng
-from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.env.fs import FileSystem
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.producers.snapshot import list_snapshot_offsets
+from odradek.storage.segment.damage import (
+    DamagedRange,
+    find_trailing_zeros,
+    is_torn_write,
+    iter_segment,
+)
+from odradek.storage.segment.log_file import LogFile
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
-_MAGIC_POSITION_IN_BATCH = 16
-_MAX_SCAN_BYTES = 64 * 1024 * 1024
-"""How far past a corrupt byte to search for a valid batch. A crash leaves far less unflushed data than this."""
+_REMEDY = "restore the file or the directory from a backup, or run odradek repair"
 
 METADATA_PARTITION = TopicPartition("__cluster_metadata", 0)
 METADATA_LOG_KIND = "metadata log"
@@ -67,21 +72,18 @@ def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
         CorruptMetadata: Committed records are corrupt or missing.
     """
     segments = list_segments(fs, directory)
-    has_batches = False
+    had_clean_shutdown = has_clean_shutdown(fs, os.path.dirname(directory))
+    # A clean shutdown leaves a producer snapshot that is named after the log end offset.
+    flushed_offset = max(list_snapshot_offsets(fs, directory), default=0) if had_clean_shutdown else 0
+    end_offset = 0
     for name in segments:
-        path = os.path.join(directory, name)
-        file = fs.open(path, writable=False)
-        try:
-            valid_bytes, size = sum(map(len, iter_valid_batches(file))), file.size()
-            has_batches = has_batches or valid_bytes > 0
-            if valid_bytes < size and (name != segments[-1] or _has_valid_batch(file, valid_bytes + 1)):
-                raise CorruptMetadata(
-                    f"{path} is corrupt at byte {valid_bytes}, before committed records; "
-                    "restore the file or the directory from a backup"
-                )
-        finally:
-            file.close()
-    if has_batches or any(snapshot.end_offset for snapshot in list_snapshots(fs, directory)):
+        end_offset = _verify_segment(fs, os.path.join(directory, name), is_last=name == segments[-1]) or end_offset
+    end_offset = max([end_offset, *(snapshot.end_offset for snapshot in list_snapshots(fs, directory))])
+    if 0 < end_offset < flushed_offset:
+        raise CorruptMetadata(
+            f"{directory} has lost the committed offsets {end_offset}-{flushed_offset - 1}; {_REMEDY}"
+        )
+    if end_offset:
         return True
     state = read_quorum_state(fs, directory)
     if state is not None and state.leader_epoch > 1:
@@ -112,29 +114,25 @@ def _lost_log_error(directory: str, state: QuorumState) -> CorruptMetadata:
     )
 
 
-def _has_valid_batch(file: File, start: int) -> bool:
-    """Search for a valid batch at any position from `start`. Runs only on a corrupt log."""
-    data = file.read_at(_MAX_SCAN_BYTES, start)
-    magic_position = data.find(MAGIC_V2, _MAGIC_POSITION_IN_BATCH)
-    while magic_position >= 0:
-        position = magic_position - _MAGIC_POSITION_IN_BATCH
-        size = _parse_batch_size(data[position : position + HEADER_SIZE])
-        if size and _is_valid_batch(data[position : position + size], size):
-            return True
-        magic_position = data.find(MAGIC_V2, magic_position + 1)
-    return False
-
-
-def _parse_batch_size(header: bytes) -> int:
-    """Return the batch size declared in a header, or 0 if the header is invalid."""
-    try:
-        return parse_header(header).size_bytes if len(header) == HEADER_SIZE else 0
-    except RecordsError:
-        return 0
-
-
-def _is_valid_batch(batch: bytes, size: int) -> bool:
-    return len(batch) == size and has_valid_crc(batch, 0, parse_header(batch))
+def _verify_segment(fs: FileSystem, path: str, *, is_last: bool) -> int:
+    """Return the offset after the segment's last batch, or 0 if it has none."""
+    base_offset, end_offset = int(os.path.basename(path).partition(".")[0]), 0
+    with closing(LogFile(fs, path, fs.file_size(path))) as log:
+        log.file = fs.open(path, writable=False)
+        for item in iter_segment(log, base_offset):
+            if isinstance(item, DamagedRange):
+                if is_last and item.end_position >= find_trailing_zeros(log) and is_torn_write(log, item):
+                    break
+                detail = item.describe()
+            elif item.base_offset != (end_offset or base_offset):
+                detail = f"offset {item.base_offset} leaves a gap"
+            else:
+                end_offset = item.last_offset + 1
+                continue
+            raise CorruptMetadata(
+                f"{path} is corrupt at byte {item.position}, before committed records ({detail}); {_REMEDY}"
+            )
+    return end_offset
 
 
 def open_metadata_dir(fs: FileSystem, rng: Rng, logs: LogManager, config: BrokerConfig, cluster_id: str) -> LogDir:

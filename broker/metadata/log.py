@@ -17,7 +17,7 @@ import json
 import logging
 import os.path
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -68,6 +68,8 @@ from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.durability import FlushPlan
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import SegmentDeletion
+from odradek.storage.segment.damage import DamagedRange, iter_segment
+from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import QUORUM_STATE
 from odradek.storage.types import AppendOrigin
 
@@ -398,6 +400,22 @@ class MetadataLog:
             except (CorruptMetadata, RecordsError) as error:
                 logger.warning("skipping corrupt snapshot path=%s reason=%s", path, error)
         return files
+
+    def is_snapshot_intact(self, snapshot: SnapshotFile) -> bool:
+        """Return whether `snapshot` has no damage and ends with its footer. Blocks, and may run in an executor.
+
+        Raises:
+            StorageFailure: The file could not be read.
+        """
+        log = LogFile(self._fs, self._snapshot_path(snapshot.id), snapshot.size_bytes)
+        has_footer = False
+        with self._translate_io_errors("read a snapshot in"), closing(log):
+            for item in iter_segment(log, 0):
+                if isinstance(item, DamagedRange):
+                    logger.error("metadata snapshot is damaged path=%s %s", log.path, item.describe())
+                    return False
+                has_footer = item.position > 0 and item.header().is_control
+        return has_footer
 
     def delete_snapshot(self, snapshot_id: SnapshotId) -> None:
         """Delete a snapshot file. Blocks, and may run in an executor.

@@ -8,17 +8,20 @@ from functools import partial
 
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.segment_check import run_check
 from odradek.broker.partition.transactions import append_marker
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
-from odradek.protocol.records.batch import parse_header
+from odradek.protocol.records.batch import parse_header, parse_prefix
+from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
+from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 LOAD_BUFFER_BYTES = 1024 * 1024
@@ -38,6 +41,18 @@ def _try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch 
     ):
         return None
     return ValidatedBatch(parse_header(batch), None)
+
+
+def _abort_marker(txn: AbortedTxn) -> bytes:
+    marker = build_marker(
+        is_abort=True,
+        producer_id=txn.producer_id,
+        producer_epoch=0,
+        coordinator_epoch=0,
+        timestamp=0,
+        base_offset=txn.last_offset,
+    )
+    return bytes(marker)
 
 
 class InternalTopicLog:
@@ -114,8 +129,18 @@ class InternalTopicLog:
         """
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
+        try:
+            for check in hosted_partition.log.plan_checks(lambda segment: not segment.is_trusted):
+                await run_check(check, partial(self._run_io, os.path.dirname(hosted_partition.log.path)))
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
+            raise
+        lost_aborts = hosted_partition.log.transactions.aborts_without_marker()
         while offset < (log := hosted_partition.log).high_watermark:  # the log may be replaced between reads
             data = await self._read(log, offset)
+            # A read ends at damage. Without the marker, the producer's next commit would apply the aborted records.
+            while lost_aborts and (not data or lost_aborts[0].last_offset < parse_prefix(data).base_offset):
+                yield _abort_marker(lost_aborts.pop(0))
             if not data:
                 return
             last = find_last_batch(data)

@@ -26,6 +26,7 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import InconsistentTopicId, StorageError, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -361,9 +362,22 @@ class PartitionManager:
 
         self._logs.resolve_topic_id_conflicts(is_in_metadata)
         for tp, log in tuple(self._logs.logs.items()):
-            if not is_in_metadata(tp, log.topic_id):
+            if not is_in_metadata(tp, log.topic_id) and not (
+                is_in_metadata(tp, None) and self._restore_topic_id(log, image.topics_by_name[tp.topic].topic_id)
+            ):
                 self._logs.mark_stray(tp)
         self._logs.reconcile_future_logs(is_in_metadata, assigned_directory)
+
+    def _restore_topic_id(self, log: PartitionLog, topic_id: bytes) -> bool:
+        """Correct a damaged `partition.metadata`. IDs are random, so an almost equal one is not another topic's."""
+        if sum(stored != expected for stored, expected in zip(log.topic_id or b"", topic_id, strict=True)) > 4:
+            return False
+        logger.error("restoring damaged topic id partition=%s dir=%s", log.tp, log.path)
+        try:
+            log.assign_topic_id(topic_id)
+        except StorageFailure as failure:
+            self.handle_storage_failure(failure)
+        return True
 
     def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> None:
         # This is the broker's default delay, because the image no longer contains the topic's overrides.
@@ -378,7 +392,7 @@ class PartitionManager:
                 partition.is_deleted = True
                 partition.fail_waiting_requests(UnknownPartition(f"Topic {tp.topic} was deleted."))
             try:
-                if partition is not None:
+                if partition is not None or any(tp in log_dir.offline_logs for log_dir in self._logs.dirs):
                     self._logs.delete(tp, delay_ms=delay_ms)
                 else:
                     self._logs.drop_future_log(tp, delay_ms=delay_ms)  # the current log is in an offline directory

@@ -20,6 +20,7 @@ from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
+from odradek.broker.background.scrubber import LogScrubber
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
@@ -220,6 +221,7 @@ class MaintenanceComponents:
             checkpoints=self.checkpoints,
             is_cleaning=lambda tp: self.cleaner.is_cleaning(tp),
         )
+        self.scrubber = LogScrubber(logs, partitions, executors, log_manager_config)
         self.cleaner = LogCleaner(
             logs=logs,
             partitions=partitions,
@@ -246,6 +248,7 @@ class MaintenanceComponents:
         """Start the services and their periodic jobs."""
         self.checkpoints.start(scheduler)
         self.retention.start(scheduler)
+        self.scrubber.start(scheduler)
         await self.log_dir_moves.start()
         if self._is_cleaner_enabled:
             self.cleaner.start()
@@ -254,6 +257,7 @@ class MaintenanceComponents:
         """Stop log directory moves and the cleaner. Periodic jobs stop with the scheduler."""
         await self.log_dir_moves.close()
         await self.cleaner.close()
+        await self.scrubber.close()
 
 
 class NetworkComponents:

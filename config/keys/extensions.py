@@ -194,6 +194,24 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether every batch in the active segment is validated when a log is opened, even after a clean shutdown.",
     ),
     broker_key(
+        "odradek.log.quarantine.bytes",
+        LONG,
+        268_435_456,
+        Range(0),
+        LOW,
+        "How much earlier data a partition's quarantine keeps when log recovery adds to it. The oldest files are "
+        "deleted first, and the data being added is always kept.",
+    ),
+    broker_key(
+        "odradek.log.scrub.bytes.per.second",
+        LONG,
+        4_194_304,
+        Range(0),
+        LOW,
+        "The rate at which the inactive segments of each log directory are checked for damage, after startup and then "
+        "weekly. With 0, a segment is checked only when an operation requires it.",
+    ),
+    broker_key(
         "odradek.log.read.buffer.cap.bytes",
         INT,
         4_194_304,

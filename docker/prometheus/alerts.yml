@@ -60,6 +60,20 @@ groups:
           summary: "{{ $value }} partitions on {{ $labels.instance }} are offline"
           description: "Clients cannot produce to or consume from the offline partitions."
           runbook: docs/how-to/alerts.md#odradekpartitionsoffline
+      - alert: OdradekLogDamaged
+        expr: odradek_log_damaged{job="odradek"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Partition {{ $labels.topic }}-{{ $labels.partition }} on {{ $labels.instance }} is damaged"
+          description: "Stored records are unreadable: {{ $labels.detail }}."
+          runbook: docs/how-to/alerts.md#odradeklogdamaged
+      - alert: OdradekBatchesRestored
+        expr: odradek_log_restored_batches_total{job="odradek"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} damaged batches on {{ $labels.instance }} were restored"
+          description: "No records were lost, but the disk or memory has changed stored data."
+          runbook: docs/how-to/alerts.md#odradekbatchesrestored
       - alert: OdradekDiskAlmostFull
         expr: odradek_log_dir_usable_bytes{job="odradek"} / odradek_log_dir_total_bytes{job="odradek"} < 0.05
         for: 5m

@@ -71,6 +71,7 @@ MODULES = (
     "odradek.storage.delivery.watermark",
     "odradek.storage.limits",
     "odradek.storage.log.append",
+    "odradek.storage.log.integrity",
     "odradek.storage.log.leader_epoch_cache",
     "odradek.storage.log.partition_log",
     "odradek.storage.log.producer_replay",

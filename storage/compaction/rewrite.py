@@ -229,7 +229,7 @@ class _Cleaner:
                 position = index.lookup(offset)
             except CorruptIndex:
                 return 0
-        return position if position < source.log_bytes else 0
+        return position if 0 <= position < source.log_bytes else 0
 
     def _build_offset_map_for_segment(
         self, source: SourceSegment, position: int, max_entries: int, transactions: CleanedTransactionMetadata

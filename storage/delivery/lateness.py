@@ -101,7 +101,7 @@ class LatenessScan:
         """Measure one segment from `offset` and return (offset reached, remaining steps)."""
         released = self._released_range
         bounds = ScanBounds(released.cutoff_ms, released.end_offset)
-        file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
+        file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes, holes=snapshot.holes)
         try:
             position = file.find_batch(offset, lookup_position(self._fs, snapshot, offset))
             while position is not None and position < file.size and remaining_steps > 0:

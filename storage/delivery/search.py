@@ -112,7 +112,7 @@ class PendingBatchSearch:
             snapshots[segment_number + 1].base_offset if segment_number + 1 < len(snapshots) else self._end_offset
         )
         try:
-            file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
+            file = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes, holes=snapshot.holes)
             try:
                 is_segment_due, time_index_entry = self._check_time_index(file, snapshot, end_offset)
                 if is_segment_due:

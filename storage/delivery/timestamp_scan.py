@@ -31,7 +31,7 @@ from odradek.protocol.records.batch import (
     BatchHeader,
 )
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, parse_header_any_magic
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, intact_span, parse_header_any_magic
 from odradek.storage.segment.segment import LogSegment, TimeIndexState
 
 SPOT_CHECK_BATCHES: Final = 8
@@ -153,13 +153,16 @@ def scan_until_pending(
     Returns:
         The point at which the scan stopped, including any read error.
     """
-    end, chunk_pos = log_file.size, 0
+    chunk_pos = 0
     cutoff_ms, end_offset = bounds
     unpack = _HEADER_FIELDS.unpack_from
     try:
-        while position < end and steps > 0:
+        while position < log_file.size and steps > 0:
             chunk_pos = 0
-            chunk = log_file.read(position, HEADER_WINDOW_BYTES)
+            position, end = intact_span(log_file.holes, position, log_file.size)
+            if position == end:
+                break
+            chunk = log_file.read(position, min(HEADER_WINDOW_BYTES, end - position))
             size = len(chunk)
             steps -= STEPS_PER_READ
             while chunk_pos < size:

@@ -10,7 +10,7 @@ Loading has four phases:
 4. LogManager.finish_loading registers the logs on the event loop thread, in the order of their directory names.
 
 The caller provides the threads: LogManager.load_all uses the calling thread and the broker uses its executors. An I/O
-error takes the directory offline, while unrecoverable corruption aborts startup. If several logs fail, the error of the
+error takes the directory offline, and unrecoverable corruption only its log. If several logs fail, the error of the
 first one in name order is reported, so the result does not depend on thread timing.
 """
 
@@ -25,7 +25,7 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
 from odradek.storage.log.deletion_queue import FileDeletionQueue
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.log.page_cache import PageCacheBudget
@@ -81,7 +81,7 @@ class LogDirCloser:
 class LogToLoad:
     """A log found in a log directory, and the result of loading it."""
 
-    __slots__ = ("bytes_to_scan", "failure", "is_future", "log", "path", "tp")
+    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "log", "path", "tp")
 
     def __init__(self, path: str, tp: TopicPartition, *, is_future: bool) -> None:
         self.path = path
@@ -91,6 +91,7 @@ class LogToLoad:
         # Set by the worker that loads the log.
         self.log: PartitionLog | None = None
         self.failure: StorageError | None = None
+        self.corruption = ""  # why the log stays offline, although its directory is usable
 
 
 OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
@@ -241,6 +242,9 @@ class LogDirLoader:
                 break
             try:
                 log_to_load.log = self._open_log(log_to_load, self, progress)
+            except CorruptRecord as corruption:
+                logger.error("log is damaged and stays offline partition=%s reason=%s", log_to_load.tp, corruption)
+                log_to_load.corruption = str(corruption)
             except (StorageError, OSError) as error:
                 log_to_load.failure = (
                     error if isinstance(error, StorageError) else to_storage_failure("load", error, log_to_load.path)
@@ -329,6 +333,7 @@ class LogFactory:
             loader.log_start_offsets.get(log_to_load.tp, 0),
             loader.high_watermarks.get(log_to_load.tp, 0),
             loader.had_clean_shutdown,
+            is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in loader.log_dir.unreadable_checkpoints,
         )
         log = self._open(
             log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
@@ -376,7 +381,7 @@ class LogFactory:
             tp,
             config,
             topic_id=topic_id,
-            recovery_point=parameters.recovery_point,
+            recovery_point=None if parameters.is_recovery_point_lost else parameters.recovery_point,
             log_start_offset=parameters.log_start_offset,
             high_watermark=parameters.high_watermark,
             clean=parameters.had_clean_shutdown,

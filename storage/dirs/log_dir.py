@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets, write_offsets
@@ -43,6 +44,15 @@ DATA_LOGS = "data logs"
 logger = logging.getLogger(__name__)
 
 
+class OfflineLog(NamedTuple):
+    """A log that is too damaged to be loaded. Its files and checkpoint entries are kept for `odradek repair`."""
+
+    path: str
+    reason: str
+    checkpoints: Mapping[str, int]
+    """Its offset in each checkpoint file, by file name."""
+
+
 class LogDir:
     """One log directory.
 
@@ -65,8 +75,10 @@ class LogDir:
         "failure",
         "had_clean_shutdown",
         "is_new",
+        "offline_logs",
         "path",
         "properties",
+        "unreadable_checkpoints",
     )
 
     def __init__(self, fs: FileSystem, path: str, log_kind: str = DATA_LOGS) -> None:
@@ -80,6 +92,8 @@ class LogDir:
         self.failure: StorageFailure | None = None  # the error that took the directory offline
         self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
+        self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
+        self.unreadable_checkpoints: set[str] = set()  # file names
         self._lock: DirLock | None = None
         self._handle: DirHandle | None = None  # held as long as the lock
         self._last_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # by file name; avoids redundant writes
@@ -273,6 +287,7 @@ class LogDir:
             logger.warning("ignoring corrupt checkpoint path=%s reason=%s", path, error.reason)
         except OSError as error:
             logger.warning("ignoring an unreadable checkpoint path=%s reason=%s", path, error)
+        self.unreadable_checkpoints.add(name)
         return {}
 
     def write_checkpoint(self, name: str, offsets: Mapping[TopicPartition, int]) -> None:
@@ -283,7 +298,8 @@ class LogDir:
         Raises:
             StorageFailure: The write failed. The caller must take the directory offline on the event loop thread.
         """
-        snapshot = dict(offsets)
+        offline_logs = list(self.offline_logs.items())
+        snapshot = {tp: log.checkpoints[name] for tp, log in offline_logs if name in log.checkpoints} | dict(offsets)
         if self._last_checkpoints.get(name) == snapshot or not self.is_online or self._unloaded_log_kinds:
             return
         path = os.path.join(self.path, name)
@@ -319,7 +335,7 @@ class LogDir:
         kinds_needing_recovery = (
             self._unloaded_log_kinds & self._opened_log_kinds if self.had_clean_shutdown else self._unloaded_log_kinds
         )
-        if self.is_online and self._has_started_loading and not kinds_needing_recovery:
+        if self.is_online and self._has_started_loading and not kinds_needing_recovery and not self.offline_logs:
             self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:

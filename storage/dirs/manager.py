@@ -22,8 +22,15 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
-from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader, LogFactory, LogToLoad, is_loadable_partition_dir
-from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
+from odradek.storage.dirs.loader import (
+    CHECKPOINT_FILES,
+    LogDirCloser,
+    LogDirLoader,
+    LogFactory,
+    LogToLoad,
+    is_loadable_partition_dir,
+)
+from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir, OfflineLog
 from odradek.storage.dirs.placement import LogDirSelector
 from odradek.storage.dirs.reconciliation import (
     DirectoryIdLookup,
@@ -258,9 +265,6 @@ class LogManager:
         If a checkpointed recovery point exceeds its log's end offset, the checkpoint is rewritten immediately, which
         blocks on disk I/O. Without that rewrite, recovery after a crash would treat new records below the stale
         recovery point as flushed.
-
-        Raises:
-            CorruptRecord: A log is corrupt and cannot be recovered.
         """
         for loader in self.loaders:
             for progress in loader.worker_progress:
@@ -278,7 +282,11 @@ class LogManager:
 
     def _register_loaded_logs(self, loader: LogDirLoader) -> None:
         for log_to_load in loader.logs_to_load:
-            assert log_to_load.log is not None, log_to_load.path
+            if log_to_load.log is None:
+                tp, files = log_to_load.tp, (loader.recovery_points, loader.log_start_offsets, loader.high_watermarks)
+                entries = {name: file[tp] for name, file in zip(CHECKPOINT_FILES, files, strict=False) if tp in file}
+                loader.log_dir.offline_logs[tp] = OfflineLog(log_to_load.path, log_to_load.corruption, entries)
+                continue
             if loader.recovery_points.get(log_to_load.tp, 0) > log_to_load.log.log_end_offset:
                 loader.has_stale_recovery_points = True
             if log_to_load.is_future:
@@ -407,11 +415,14 @@ class LogManager:
             is_new_path = not self._fs.exists(path)
             if not is_new_path:
                 self._check_topic_id(path, topic_id)
-                self._check_exact_name(path)
             try:
+                if not is_new_path:
+                    self._check_exact_name(path)
                 log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
                 log = self._log_factory.create(path, tp, config, topic_id)
             except StorageFailure as failure:
+                if failure.path is None:  # a name collision, which is not a fault of the directory
+                    raise
                 if is_new_path:
                     self._undo_creation(path)
                 on_failure(log_dir, failure)
@@ -479,6 +490,9 @@ class LogManager:
         try:
             if removed is not None:
                 self._renamer.delete(*removed, delay_ms)
+            for log_dir in self.online_dirs():
+                if tp in log_dir.offline_logs:
+                    self._renamer.delete_offline_log(tp, log_dir, delay_ms)
         finally:
             self.drop_future_log(tp, delay_ms=delay_ms)
 

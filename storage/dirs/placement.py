@@ -68,6 +68,9 @@ class LogDirSelector:
 
         `directory_id` is the directory that the metadata assigns to the partition.
         """
+        for log_dir in self._registry.dirs:
+            if tp in log_dir.offline_logs:
+                raise StorageFailure(log_dir.offline_logs[tp].reason)
         future_log = self._registry.future_logs.get(tp)
         if future_log is not None:
             raise StorageFailure(f"only an incomplete future log exists for {tp}: {future_log.log.path}")

@@ -128,6 +128,19 @@ class LogRenamer:
         if self._close_and_rename(log, log_dir, DELETE_DIR_SUFFIX):
             self.schedule_deletion(log, log_dir, delay_ms)
 
+    def delete_offline_log(self, tp: TopicPartition, log_dir: LogDir, delay_ms: int) -> None:
+        """Like `delete`, for a log that could not be loaded."""
+        path = log_dir.offline_logs.pop(tp).path
+        target = os.path.join(log_dir.path, self.unique_dir_name(tp, DELETE_DIR_SUFFIX))
+        try:
+            self._fs.rename(path, target)
+        except FileNotFoundError:
+            return  # the operator has moved it away
+        except OSError as error:
+            raise to_storage_failure("rename", error, path) from error
+        self.deleted_logs.schedule_directory_fsync(log_dir)
+        self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, target)
+
     def schedule_deletion(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
         """Schedule the deletion of a log that is already renamed to `-delete`."""
         self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, log.path)

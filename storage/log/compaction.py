@@ -6,6 +6,8 @@ from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.output import remove_cleaned
 from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task
 from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
+from odradek.storage.errors import CheckPending
+from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.log.swap import SegmentSwap
 
@@ -35,6 +37,9 @@ class LogCompaction:
         Raises:
             StorageFailure: An I/O error occurred.
         """
+        # With a damaged transaction index, the cleaner would delete committed records.
+        if not ensure_trusted(self._state, [segment for segment in self._state.segments if segment.txn_index.size]):
+            raise CheckPending(self._state.path)
         return self._state.with_storage_errors(
             "compute the dirty range of", lambda: compute_dirty_range(self._state, checkpoint, now_ms)
         )

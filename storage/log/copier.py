@@ -25,6 +25,7 @@ from odradek.protocol.records.batch import PREFIX_SIZE, parse_prefix
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageFailure
 from odradek.storage.log.append import LogAppender
+from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import complete_deletion, detach_segments_below_log_start
 from odradek.storage.log.state import LogState, ignore_truncation
@@ -80,9 +81,11 @@ class CopyStep:
         "_region",
         "_truncate_fully",
         "_truncation_offset",
+        "check",
         "copied_bytes",
         "cursor",
         "high_watermark",
+        "is_check_complete",
         "is_short_read",
         "log_start_offset",
         "oversized_batch_bytes",
@@ -100,12 +103,14 @@ class CopyStep:
         self._data: memoryview | None = None  # content of the region, once read
         self._position = 0  # bytes of _data appended so far
         # Set during planning.
+        self.check: SegmentCheck | None = None  # advanced instead of copying
         self.cursor: CopyCursor | None = None
         self.source_end_offset: int | None = None  # the source's log end offset, if no batches remain to copy
         self.high_watermark = 0
         self.log_start_offset = 0
         self.should_flush = False
         # Set while running.
+        self.is_check_complete = False
         self.copied_bytes = 0
         self.is_short_read = False  # the file ended within the region
         self.oversized_batch_bytes = 0  # size of the first batch if it exceeds the region
@@ -124,6 +129,13 @@ class CopyStep:
             StorageFailure: I/O failed. Its path identifies the failed log directory.
             CorruptRecord: The source contains a corrupt batch.
         """
+        if self.check is not None:
+            try:
+                self.is_check_complete = not self.check.run_step()
+            except StorageFailure as failure:
+                if not isinstance(failure.__cause__, FileNotFoundError):
+                    raise
+                raise CorruptRecord(str(failure)) from failure  # retention deleted the segment; the move is retried
         if self._data is None:
             self._data = memoryview(self._truncate_and_read())
         if self._append_chunk():
@@ -190,6 +202,7 @@ class LogCopier:
 
     __slots__ = (
         "_appender",
+        "_check",
         "_cursor",
         "_future_state",
         "_is_divergence_checked",
@@ -209,6 +222,7 @@ class LogCopier:
         self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None
+        self._check: SegmentCheck | None = None
         self._min_read_bytes = 0  # size of the next batch, if it did not fit in the previous step
         self.copied_bytes = 0
         self.unflushed_bytes = 0  # updated by CopyStep
@@ -318,6 +332,19 @@ class LogCopier:
         return truncation_offset
 
     def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
+        # Offsets and lengths are outside the CRC. Copying a wrong one would skip batches, and the source is deleted.
+        segments = self._source.segments.from_offset(offset)
+        for segment in segments:
+            if segment.damage:
+                raise CorruptRecord(f"{segment.log.path} is damaged: {segment.damage[0].describe()}")
+        for segment in segments:
+            if not segment.is_trusted:
+                if self._check is None or not self._check.is_valid():
+                    self._check = SegmentCheck(self._source, segment)
+                step.check = self._check
+                return
+            if segment.base_offset > offset and segment.size:
+                break
         cursor = self._find_cursor(offset)
         if cursor is None:
             if self._source.written_end_offset == self._source.offsets.log_end_offset:
@@ -353,6 +380,9 @@ class LogCopier:
             CorruptRecord: The source file is shorter than expected.
         """
         step.release()
+        if step.check is not None and step.is_check_complete:
+            self._check = None
+            step.check.apply()
         if step.is_short_read and self._truncation_offset is None:
             self._cursor = None
             raise CorruptRecord(f"{step.source_path} is shorter than expected")
@@ -371,7 +401,7 @@ class LogCopier:
             step: A step from `plan` that did not finish.
         """
         step.release()
-        self._cursor = None
+        self._cursor = self._check = None
         self._is_divergence_checked = False
 
     # --- called by CopyStep ---

@@ -14,6 +14,7 @@ from heapq import heappop, heappush
 
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
+from odradek.storage.segment.quarantine import QUARANTINE_DIR
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +75,7 @@ def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
 
 
 def remove_log_files(fs: FileSystem, path: str) -> None:
-    """Remove the files in a partition directory, and the directory unless it has subdirectories.
+    """Remove a partition directory's files and quarantine, and the directory unless it has other subdirectories.
 
     Args:
         fs: The file system that holds the log.
@@ -86,6 +87,8 @@ def remove_log_files(fs: FileSystem, path: str) -> None:
     for entry in fs.list_dir(path):
         if not entry.is_dir:
             fs.unlink(os.path.join(path, entry.name))
+        elif entry.name == QUARANTINE_DIR:
+            remove_log_files(fs, os.path.join(path, entry.name))
     try:
         fs.remove_dir(path)
     except OSError as error:

@@ -6,18 +6,18 @@ These passes restore the log's invariants after a crash at any point:
 2. Finish interrupted compactions, replacing the source segments with the `.swap` files.
 3. Find the segments and remove orphaned indexes. A segment with a missing offset index or a corrupt transaction
    index is recovered.
-4. After an unclean shutdown, recover all segments from the recovery point. If one has to be truncated, delete all later
-   ones.
+4. After an unclean shutdown, recover all segments from the recovery point. `odradek.storage.log.recovery` decides
+   whether damage is kept in place or the log is truncated.
 5. After a clean shutdown, trust the files, or validate only the active segment if so configured.
-6. If there is no segment, or the log ends below its start offset, create an empty segment at the start offset.
+6. If there is no segment, or the log ends below its start offset, create an empty segment at the start offset. If the
+   active segment is damaged, roll, so that a file name records the log end offset.
 7. Determine the log start offset and truncate the leader epoch cache.
 8. Rebuild the producer state at the log end offset, without expired producers.
 9. Determine the recovery point and high watermark.
 10. If any pass finds a segment with an offset overflow, split it and start again.
 
-Data below the recovery point is checked only if its indexes must be rebuilt, since it was flushed and consumers verify
-what they read. The passes never overwrite their inputs in place, so the next startup can repeat them after an
-interruption. Unrecognized files and directories are left alone.
+Earlier segments are checked only if their indexes must be rebuilt or they are known to be damaged. The next startup can
+repeat the passes after an interruption. Unrecognized files and directories are left alone.
 
 Source: Kafka's LogLoader.
 """
@@ -26,8 +26,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
@@ -36,16 +35,19 @@ from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SU
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.env.fs import DirEntry, File
 from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
+from odradek.storage.log.integrity import SegmentCheck, correct_txn_index, create_txn_checker
 from odradek.storage.log.producer_replay import (
+    abort_lost_transactions,
     rebuild_producer_state,
     replay_batch,
     to_aborted_txn,
-    write_empty_snapshots,
 )
+from odradek.storage.log.recovery import FlushEvidence, SegmentRecovery, quarantine_segments_after
 from odradek.storage.log.state import LogState
 from odradek.storage.log.swap import complete_swaps, remove_temp_files
 from odradek.storage.log.truncation import truncate_fully
 from odradek.storage.producers.snapshot import filter_snapshot_offsets, remove_stray_snapshots, take_snapshot
+from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import (
@@ -63,18 +65,16 @@ from odradek.storage.segment.names import (
     parse_segment_file,
     segment_file_name,
 )
-from odradek.storage.segment.recovery import recover_segment, repair_rolled_segment
+from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged, unmark_damaged
+from odradek.storage.segment.recovery import repair_rolled_segment
 from odradek.storage.segment.scan import OffsetOverflow
 from odradek.storage.segment.segment import LogSegment
-from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
+from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
 from odradek.storage.stats import LoadProgress
 
 COPY_BUFFER_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
-
-MAX_EPOCH = (1 << 31) - 1
-"""The largest possible leader epoch."""
 
 
 def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None:
@@ -86,7 +86,7 @@ def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None
     1. Write and fsync both parts as `.cleaned` files.
     2. Rename them to `.swap`, the part with the higher base offset first. Loading discards a `.swap` file if a
        `.cleaned` file has the same or a lower base offset, so a crash between the renames undoes the split.
-    3. The caller restarts loading, which completes the swap.
+    3. The caller completes the swap and restarts loading.
 
     Blocks while copying and may raise OSError. Source: Kafka's UnifiedLog.splitOverflowedSegment; KAFKA-6264.
     """
@@ -94,9 +94,7 @@ def _split_overflowed_segment(state: LogState, overflow: OffsetOverflow) -> None
     assert segment is not None and segment.base_offset == overflow.base_offset, (segment, overflow)
     position, split_offset = _find_overflow(segment)
     if split_offset is None:
-        logger.warning("truncating corrupt segment path=%s valid_bytes=%d", segment.log.path, position)
-        segment.log.truncate(position)
-        return
+        raise CorruptRecord(f"cannot split a damaged segment: path={segment.log.path} position={position}")
     logger.warning("splitting segment path=%s reason=%s split_offset=%d", segment.log.path, overflow, split_offset)
     lower_txn_index, upper_txn_index = _split_txn_index(segment, split_offset)
     source = segment.log.open()
@@ -201,6 +199,7 @@ class LoadParameters(NamedTuple):
     log_start_offset: int = 0
     high_watermark: int = 0
     had_clean_shutdown: bool = False
+    is_recovery_point_lost: bool = False
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -211,6 +210,7 @@ def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress
         except OffsetOverflow as overflow:  # pass 10; each iteration removes one overflow
             _split_overflowed_segment(state, overflow)
             state.reset()
+            complete_swaps(state, may_undo=False)
 
 
 def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -225,17 +225,28 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         _warn_non_regular_files(state, entries)
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
     segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
-    is_producer_state_rebuilt = _recover(state, parameters, segments_to_recover, progress)  # passes 4 and 5
-    log_end_offset = _ensure_active_segment(state, parameters)  # pass 6
+    has_quarantine = any(entry.is_dir and entry.name == QUARANTINE_DIR for entry in entries)
+    marked = list_damaged(state.fs, state.path) if has_quarantine else set()
+    evidence = _collect_evidence(state, parameters, filter_snapshot_offsets(parsed_names.values()), marked)
+    if (
+        parameters.had_clean_shutdown
+        and parameters.log_start_offset > evidence.flushed_offset == parameters.recovery_point > 0
+    ):
+        logger.error("ignoring impossible log start offset path=%s offset=%d", state.path, parameters.log_start_offset)
+        parameters = parameters._replace(log_start_offset=0)
+    is_producer_state_rebuilt = _recover(state, parameters, evidence, segments_to_recover, progress)  # passes 4 and 5
+    unmark_damaged(state.fs, state.path, marked - {segment.base_offset for segment in state.segments if segment.damage})
+    log_end_offset = _ensure_active_segment(state, parameters, evidence)  # pass 6
     log_start_offset = max(parameters.log_start_offset, state.segments.first().base_offset)  # pass 7
     state.epochs.truncate_from_end(log_end_offset)
     state.epochs.truncate_from_start(log_start_offset)
     snapshot_offsets = (
-        None if is_producer_state_rebuilt or segments_to_recover else filter_snapshot_offsets(parsed_names.values())
+        None
+        if is_producer_state_rebuilt or segments_to_recover or state.truncation_count
+        else filter_snapshot_offsets(parsed_names.values())
     )
     _load_producer_state(
         state,
-        parameters,
         snapshot_offsets,
         log_start_offset,
         log_end_offset,
@@ -254,6 +265,23 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
         segment.release_files()
+
+
+def _collect_evidence(
+    state: LogState, parameters: LoadParameters, snapshot_offsets: Sequence[int], damaged_segments: set[int]
+) -> FlushEvidence:
+    """Combine the recorded offsets. Checkpoints have no checksum, so no single one can raise the log end offset."""
+    recovery_point, high_watermark, config = parameters.recovery_point, parameters.high_watermark, state.config
+    if parameters.had_clean_shutdown:  # all three were written at the log end, and the snapshot's is a file name
+        snapshot_offset = max(snapshot_offsets, default=0)
+        end_offset = max(snapshot_offset, min(recovery_point, high_watermark))
+        likely_offset = end_offset or max(recovery_point, high_watermark)
+        return FlushEvidence(True, likely_offset, end_offset, likely_offset, damaged_segments)
+    likely_offset = max(recovery_point, high_watermark)
+    # The high watermark is checkpointed more often, and does not pass records that must be flushed.
+    is_watermark_flushed = config.flush_on_append or config.flush_messages == 1 or parameters.is_recovery_point_lost
+    flushed_offset = likely_offset if is_watermark_flushed else recovery_point
+    return FlushEvidence(False, flushed_offset, min(recovery_point, high_watermark), likely_offset, damaged_segments)
 
 
 def _list_or_create_dir(state: LogState) -> list[DirEntry]:
@@ -308,6 +336,7 @@ def _load_segment(state: LogState, base_offset: int, entries: Mapping[str, DirEn
         return entry.size_bytes if entry is not None else 0
 
     segment = state.new_segment(base_offset, file_size(LOG_SUFFIX))
+    segment.is_trusted = False
     segment.set_index_sizes(file_size(INDEX_SUFFIX), file_size(TIME_INDEX_SUFFIX), file_size(TXN_INDEX_SUFFIX))
     return segment
 
@@ -325,7 +354,11 @@ def _has_usable_txn_index(segment: LogSegment) -> bool:
 
 
 def _recover(
-    state: LogState, parameters: LoadParameters, segments_to_recover: list[LogSegment], progress: LoadProgress
+    state: LogState,
+    parameters: LoadParameters,
+    evidence: FlushEvidence,
+    segments_to_recover: list[LogSegment],
+    progress: LoadProgress,
 ) -> bool:
     """Recover the unflushed segments and `segments_to_recover`.
 
@@ -338,34 +371,35 @@ def _recover(
     for segment in segments[: len(segments) - len(unflushed_segments)]:
         if segment in segments_to_recover:
             _rebuild_producer_state_at(state, parameters, segment.base_offset)
-            _recover_and_replay(state, segment, progress)
+            _recover_and_replay(state, segment, evidence, progress, indexed_offset=0)
             # A flush would otherwise skip these files, because they are below the recovery point.
             state.unsynced_files += segment.file_paths()
+        elif segment.base_offset in evidence.damaged_segments:
+            SegmentCheck(state, segment, expects_no_gap=True).run()
         if not parameters.had_clean_shutdown or segment.has_invalid_index_sizes():
             segment.ensure_indexes_loaded()
         next_segment = state.segments.next_segment(segment)
         if not parameters.had_clean_shutdown and next_segment is not None and next_segment in unflushed_segments[:1]:
-            repair_rolled_segment(segment, next_segment.base_offset)
+            if not segment.is_trusted and not repair_rolled_segment(segment, next_segment.base_offset):
+                SegmentCheck(state, segment).run()
             # The next flush would otherwise skip this segment, because it is below the recovery point.
             state.unsynced_files += segment.file_paths()
         _check_offset_overflow(state, segment)
         segment.release_files()
     if not segments or (parameters.had_clean_shutdown and segments[-1] not in segments_to_recover):
-        if segments and state.config.validate_on_open:
-            _validate_active(segments[-1], progress)
+        if segments and (state.config.validate_on_open or not _ends_as_recorded(segments[-1], evidence)):
+            _validate_active(state, segments[-1], evidence, progress)
         return False
     _rebuild_producer_state_at(state, parameters, unflushed_segments[0].base_offset)
     for segment in unflushed_segments:
-        # Delete the later segments before truncating this one. In the other order, a crash in between would leave valid
-        # segments with a gap between them, which the next recovery could not detect.
-        truncated_bytes = _recover_and_replay(
-            state, segment, progress, before_truncate=partial(_delete_segments_after, state, segment)
-        )
+        indexed_offset = 0 if segment in segments_to_recover else parameters.recovery_point
+        _recover_and_replay(state, segment, evidence, progress, indexed_offset=indexed_offset)
         progress.remaining_segments -= 1
-        if truncated_bytes:
+        if segment is state.segments.active:
             progress.remaining_segments = 0
             break
-    _remove_empty_segment_after_gap(state)
+    if state.segments.active.base_offset > evidence.flushed_offset:
+        _remove_empty_segment_after_gap(state)
     return True
 
 
@@ -391,11 +425,20 @@ def _check_offset_overflow(state: LogState, segment: LogSegment) -> None:
     segment.ensure_offset_in_range(end_offset - 1)
 
 
-def _validate_active(segment: LogSegment, progress: LoadProgress) -> None:
+def _ends_as_recorded(segment: LogSegment, evidence: FlushEvidence) -> bool:
+    try:
+        return (
+            segment.next_offset() == evidence.likely_end_offset and segment.base_offset not in evidence.damaged_segments
+        )
+    except CorruptBatch:
+        return False
+
+
+def _validate_active(state: LogState, segment: LogSegment, evidence: FlushEvidence, progress: LoadProgress) -> None:
     """Validate the active segment after a clean shutdown, without replaying its batches into the producer state."""
-    result = recover_segment(segment, lambda header, batch: None, progress, latest_epoch=MAX_EPOCH)
-    if result.truncated_bytes:
-        segment.txn_index.truncate_to(result.next_offset)
+    txns = create_txn_checker(state.fs, state.path, segment.base_offset, segment.txn_index.entries())
+    SegmentRecovery(state, segment, evidence, txns.on_damage).run(txns.on_batch, progress, latest_epoch=MAX_EPOCH)
+    correct_txn_index(state, segment, txns.entries())
 
 
 def _rebuild_producer_state_at(state: LogState, parameters: LoadParameters, offset: int) -> None:
@@ -404,11 +447,12 @@ def _rebuild_producer_state_at(state: LogState, parameters: LoadParameters, offs
 
 
 def _recover_and_replay(
-    state: LogState, segment: LogSegment, progress: LoadProgress, *, before_truncate: Callable[[], None] | None = None
-) -> int:
-    """Recover a segment, replay its batches into the producer state and return the number of bytes truncated.
+    state: LogState, segment: LogSegment, evidence: FlushEvidence, progress: LoadProgress, *, indexed_offset: int
+) -> None:
+    """Recover a segment and replay its batches into the producer state.
 
-    The caller must have rebuilt the producer state up to the segment's base offset.
+    The caller must have rebuilt the producer state up to the segment's base offset. The stored transaction index is
+    known to be complete below `indexed_offset`.
     """
     producers, epochs = state.producers, state.epochs
     producers.map_end_offset = segment.base_offset
@@ -422,13 +466,23 @@ def _recover_and_replay(
         if completed_txn is not None and completed_txn.is_aborted:
             aborted_txns.append(to_aborted_txn(completed_txn))
 
-    result = recover_segment(
-        segment, on_batch, progress, latest_epoch=epochs.latest_epoch, before_truncate=before_truncate
+    def on_lost(first_offset: int, end_offset: int) -> None:
+        stored = decode_aborted_txns(segment.txn_index.read_bytes())
+        is_complete = end_offset <= indexed_offset
+        aborted_txns.extend(
+            abort_lost_transactions(state, stored, first_offset, end_offset, is_index_complete=is_complete)
+        )
+
+    result = SegmentRecovery(state, segment, evidence, on_lost).run(
+        on_batch, progress, latest_epoch=epochs.latest_epoch
     )
+    if segment.damage:  # after a lost commit marker, replay takes two transactions for one
+        flushed = decode_aborted_txns(segment.txn_index.read_bytes())
+        by_marker = {(txn.producer_id, txn.last_offset): txn for txn in flushed if txn.last_offset < indexed_offset}
+        aborted_txns[:] = [by_marker.get((txn.producer_id, txn.last_offset), txn) for txn in aborted_txns]
     producers.map_end_offset = result.next_offset
     if segment.txn_index.replace(aborted_txns):
         state.is_dir_dirty = True
-    return result.truncated_bytes
 
 
 def _remove_empty_segment_after_gap(state: LogState) -> None:
@@ -438,27 +492,16 @@ def _remove_empty_segment_after_gap(state: LogState) -> None:
     ends on a batch boundary, recovery sees no corruption. Keeping the empty segment would leave an offset gap.
     """
     *_, previous, last = [None, None, *state.segments]
-    if previous is not None and last is not None and not last.log.size and last.base_offset != previous.next_offset():
-        _delete_segments_after(state, previous)
-
-
-def _delete_segments_after(state: LogState, segment: LogSegment) -> None:
-    """Durably delete all segments after `segment`."""
-    later_segments = [
-        later_segment for later_segment in state.segments if later_segment.base_offset > segment.base_offset
-    ]
-    for later_segment in later_segments:
-        logger.warning("removing segment after corrupt segment path=%s", later_segment.log.path)
-        state.segments.remove(later_segment)
-        later_segment.unlink()
-    if later_segments:
-        state.fs.sync_dir(state.path)
+    if previous is None or last is None or last.size or previous.damage or not previous.is_trusted:
+        return
+    if last.base_offset != previous.next_offset():
+        quarantine_segments_after(state, previous.base_offset)
 
 
 # --- passes 6 to 8 ---
 
 
-def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
+def _ensure_active_segment(state: LogState, parameters: LoadParameters, evidence: FlushEvidence) -> int:
     """Make sure there is an active segment; return the log end offset."""
     log_start_offset = parameters.log_start_offset
     if len(state.segments):
@@ -467,7 +510,14 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
         except CorruptBatch as error:
             raise CorruptRecord(f"cannot find the end of {state.segments.active.log.path}: {error}") from error
         state.segments.active.ensure_offset_in_range(log_end_offset - 1)
+        damage = state.segments.active.damage
+        log_end_offset = max(log_end_offset, damage[-1].end_offset or 0) if damage else log_end_offset
         if log_end_offset >= log_start_offset:
+            if damage:
+                state.unsynced_files += state.segments.active.file_paths()
+                state.segments.add(state.new_segment(log_end_offset))
+                state.segments.active.create_files()
+                state.fs.sync_dir(state.path)
             state.segments.active.activate()
             return log_end_offset
         logger.warning(
@@ -476,13 +526,16 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
             log_end_offset,
             log_start_offset,
         )
+        quarantine_segments_after(state, -1)  # the checkpoint may be what is wrong
+    elif evidence.min_end_offset > log_start_offset:
+        logger.error("all segments are missing path=%s log_end_offset=%d", state.path, evidence.min_end_offset)
+        log_start_offset = evidence.min_end_offset
     truncate_fully(state, log_start_offset)
     return log_start_offset
 
 
 def _load_producer_state(
     state: LogState,
-    parameters: LoadParameters,
     snapshot_offsets: Sequence[int] | None,
     log_start_offset: int,
     log_end_offset: int,
@@ -493,9 +546,6 @@ def _load_producer_state(
     if is_producer_state_rebuilt and state.producers.map_end_offset <= log_end_offset:
         state.producers.map_end_offset = log_end_offset
         state.producers.remove_expired(state.clock.now_ms())  # Loading a snapshot also drops expired producers.
-    elif parameters.had_clean_shutdown and not snapshot_offsets:
-        state.producers.reset(log_start_offset)
-        write_empty_snapshots(state, log_end_offset)
     else:
         rebuild_producer_state(
             state, log_start_offset=log_start_offset, end_offset=log_end_offset, snapshot_offsets=snapshot_offsets

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os.path
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from odradek.config.views import LogConfig
@@ -28,9 +28,10 @@ from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
 from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.durability import LogDurability
+from odradek.storage.log.integrity import SegmentCheck, ensure_trusted
 from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
 from odradek.storage.log.page_cache import PageCacheBudget
-from odradek.storage.log.reader import FetchSlice, LogReader
+from odradek.storage.log.reader import EMPTY_SLICE, FetchSlice, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
 from odradek.storage.log.state import LogState
 from odradek.storage.log.timestamp_search import (
@@ -45,8 +46,10 @@ from odradek.storage.log.truncation import advance_log_start, truncate_fully, tr
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress, StorageStats
 from odradek.storage.types import AppendOrigin, TopicPartition
 
@@ -97,7 +100,7 @@ class PartitionLog:
         config: LogConfig,
         *,
         topic_id: bytes | None = None,
-        recovery_point: int = 0,
+        recovery_point: int | None = 0,
         log_start_offset: int = 0,
         high_watermark: int = 0,
         clean: bool = False,
@@ -152,13 +155,18 @@ class PartitionLog:
             page_cache=PageCacheBudget() if page_cache is None else page_cache,
         )
         producers.limit = state.stats.producer_ids
-        parameters = LoadParameters(recovery_point, log_start_offset, high_watermark, clean)
+        parameters = LoadParameters(
+            recovery_point or 0, log_start_offset, high_watermark, clean, recovery_point is None
+        )
         local_progress = LoadProgress()
         try:
             load_log(state, parameters, progress or local_progress)
             state.topic_id = initialize_topic_id(state, topic_id)
         except OSError as error:
             raise StorageFailure(f"cannot load {path}: {error}", path) from error
+        except CorruptRecord:
+            state.reset()
+            raise
         state.stats.record_load(local_progress)
         if open_files is not None:
             state.track_open_files(open_files)
@@ -373,7 +381,27 @@ class PartitionLog:
         except OSError as error:
             raise StorageFailure(f"cannot read {self.path}: {error}", self.path) from error
         except (CorruptBatch, CorruptIndex) as corruption:
-            raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
+            suspect = self._reader.find_suspect(start_offset, max_offset)
+            if suspect is None:
+                raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
+        suspect.is_trusted = False
+        if not ensure_trusted(self._state, [suspect]):
+            return EMPTY_SLICE
+        return self.read(start_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
+
+    def damaged_ranges(self) -> list[tuple[str, DamagedRange]]:
+        """Return the file and range of all known damage, which reads skip, in log order."""
+        return [(segment.log.path, damage) for segment in self._state.segments for damage in segment.damage]
+
+    def plan_checks(self, should_check: Callable[[LogSegment], bool]) -> Iterator[SegmentCheck]:
+        """Yield checks of the sealed segments, oldest first.
+
+        Args:
+            should_check: Selects the segments. It is called just before each check is created.
+        """
+        for segment in self._state.segments:
+            if not segment.is_active and not segment.has_pending_writes and should_check(segment):
+                yield SegmentCheck(self._state, segment)
 
     def offset_for_timestamp(self, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
         """Find the first record at or after a timestamp. Blocks on disk I/O.
@@ -669,6 +697,7 @@ class PartitionLog:
         Args:
             offset: The first offset that may not have been flushed before an unclean shutdown.
         """
+        offset = min([offset, *[damage.first_offset for _, damage in self.damaged_ranges()]])
         if offset < self._offsets.log_end_offset:
             self._state.recopy_from_offset = offset
 

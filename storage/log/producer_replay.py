@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from typing import Final
 
-from odradek.protocol.records.batch import CONTROL_BIT, BatchHeader
-from odradek.protocol.records.control import EndTxnMarker, parse_marker
+from odradek.protocol.records.batch import CONTROL_BIT, BatchHeader, parse_header
+from odradek.protocol.records.control import EndTxnMarker, build_marker, parse_marker
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import CorruptRecord
+from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import take_snapshot, truncate_and_reload
 from odradek.storage.producers.state import CompletedTxn, ProducerStateManager
 from odradek.storage.segment.segment import LogSegment
-from odradek.storage.segment.txn_index import AbortedTxn
+from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
+
+logger: Final = logging.getLogger(__name__)
 
 
 def read_txn_marker(header: BatchHeader, batch: Buffer) -> EndTxnMarker | None:
@@ -87,19 +92,50 @@ def rebuild_producer_state(
     producers.map_end_offset = end_offset
 
 
-def write_empty_snapshots(state: LogState, end_offset: int) -> None:
-    """Write empty producer snapshots for a log that has none after a clean shutdown.
+def abort_lost_transactions(
+    state: LogState, stored: Sequence[AbortedTxn], first_offset: int, end_offset: int, *, is_index_complete: bool
+) -> list[AbortedTxn]:
+    """End the transactions that may have been aborted at unreadable offsets, and return their index entries.
 
-    Kafka versions without idempotent producers leave such logs, so there is no producer state to rebuild.
+    The `stored` transaction index names them. If it may be incomplete, every ongoing transaction is aborted, because
+    the producer's next commit marker would otherwise expose its records.
     """
-    for offset in (*state.segments.base_offsets()[-2:], end_offset):
-        if offset > state.producers.map_end_offset:
-            state.producers.map_end_offset = offset
-            take_snapshot(state.fs, state.path, state.producers, sync=False)
-    state.producers.map_end_offset = end_offset
+    aborted = [txn for txn in stored if first_offset <= txn.last_offset < end_offset]
+    known_ids = {txn.producer_id for txn in aborted}
+    for entry in list(state.producers.producers.values()):
+        is_known = entry.producer_id in known_ids
+        if not entry.has_ongoing_transaction or first_offset >= end_offset or (is_index_complete and not is_known):
+            continue
+        marker = build_marker(
+            is_abort=True,
+            producer_id=entry.producer_id,
+            producer_epoch=entry.producer_epoch,
+            coordinator_epoch=entry.coordinator_epoch,
+            timestamp=entry.last_timestamp,
+            base_offset=end_offset - 1,
+        )
+        completed = replay_batch(state.producers, parse_header(marker), marker)
+        if completed is not None and not is_known:
+            aborted.append(to_aborted_txn(completed))
+            logger.error(
+                "aborting transaction whose marker may be lost partition=%s producer_id=%d offsets=%d-%d",
+                *(state.tp, entry.producer_id, completed.first_offset, completed.last_offset),
+            )
+    return aborted
 
 
 def _replay_segment(state: LogState, segment: LogSegment, from_offset: int, end_offset: int) -> None:
+    if not segment.is_trusted:
+        SegmentCheck(state, segment).run()
+    for damage in segment.damage:
+        if from_offset <= damage.first_offset < end_offset:
+            _replay_range(state, segment, from_offset, damage.first_offset)
+            from_offset, stored = damage.end_offset or 0, decode_aborted_txns(segment.txn_index.read_bytes())
+            abort_lost_transactions(state, stored, damage.first_offset, from_offset, is_index_complete=True)
+    _replay_range(state, segment, from_offset, end_offset)
+
+
+def _replay_range(state: LogState, segment: LogSegment, from_offset: int, end_offset: int) -> None:
     try:
         position = segment.locate(from_offset)
         if position is None:

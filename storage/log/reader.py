@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from odradek.storage.errors import LogClosed, OffsetOutOfRange
+from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.errors import CheckPending, LogClosed, OffsetOutOfRange
+from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.local_log import MAX_POSITION_CACHE_SIZE
-from odradek.storage.segment.log_file import MIN_LEGACY_SIZE
+from odradek.storage.segment.log_file import MIN_LEGACY_SIZE, intact_span
 from odradek.storage.segment.region import Region
 from odradek.storage.segment.segment import LogSegment
 
@@ -70,6 +72,8 @@ class LogReader:
                 return EMPTY_SLICE
         segment, position = location
         end_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
+        if segment.log.holes:
+            end_position = min(end_position, intact_span(segment.log.holes, position, segment.log.size)[1])
         is_size_limited = end_position - position > max_bytes
         if is_size_limited:
             end_position = self._apply_size_limit(segment, position, end_position, max_bytes, min_one_batch)
@@ -81,7 +85,11 @@ class LogReader:
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""
-        location = self._state.locate_offset(offset)
+        state = self._state
+        segment = state.segments.floor(offset)
+        if segment is not None and not segment.is_trusted:
+            segment.locate_verified(offset, state.segment_end_offset(segment))
+        location = state.locate_offset(offset)
         if location is not None:
             self._state.segments.mark_used(location[0])
             self._state.cache_position(offset, location[0], location[1])
@@ -107,9 +115,31 @@ class LogReader:
     def _cache_end_position(self, segment: LogSegment, end_position: int, log_end_offset: int) -> None:
         """Cache the position at which a sequential consumer's next read will start."""
         if end_position < segment.log.size:
-            self._state.cache_position(segment.log.base_offset_at(end_position), segment, end_position)
+            if _is_hole(segment, end_position):
+                return
+            offset = (
+                segment.log.base_offset_at(end_position)
+                if segment.is_trusted
+                else self._verify_boundary(segment, end_position)
+            )
+            self._state.cache_position(offset, segment, end_position)
         elif segment.is_active:
             self._state.cache_position(log_end_offset, segment, end_position)
+
+    def _verify_boundary(self, segment: LogSegment, position: int) -> int:
+        """Return the base offset of the batch at `position`, or raise CorruptBatch if a lookup disagrees."""
+        offset = segment.log.header_at(position).base_offset
+        if segment.locate_verified(offset, self._state.segment_end_offset(segment)) != position:
+            raise CorruptBatch(f"inconsistent batch or index entry at position {position} of {segment.log.path}")
+        return offset
+
+    def find_suspect(self, start_offset: int, max_offset: int) -> LogSegment | None:
+        """Return a sealed segment that a failed read may have used and that has not been checked."""
+        segments = self._state.segments
+        for segment in segments.from_offset(start_offset)[:2] + segments.from_offset(max_offset)[:1]:
+            if not (segment.is_active or segment.is_checked or segment.has_pending_writes):
+                return segment
+        return None
 
     # --- transactions ---
 
@@ -126,7 +156,10 @@ class LogReader:
         segment = segments.floor(fetch_slice.segment_base_offset)
         assert segment is not None, fetch_slice
         end_position = fetch_slice.region.position + fetch_slice.size
-        if end_position < segment.log.size:
+        if (segments.floor(start_offset) or segment).damage or segment.damage:
+            # A consumer that does not receive an abort marker would also drop the producer's next transaction.
+            start_offset = max(start_offset, segment.log.base_offset_at(fetch_slice.region.position))
+        if end_position < segment.log.size and not _is_hole(segment, end_position):
             upper_bound = segment.log.base_offset_at(end_position)
         else:
             upper_bound = self._state.segment_end_offset(segment)
@@ -136,8 +169,14 @@ class LogReader:
         """Return (producer ID, first offset) of aborted transactions in [start_offset, upper_bound)."""
         aborted = []
         for segment in self._state.segments.from_offset(start_offset):
+            if not segment.is_trusted and segment.txn_index.size and not ensure_trusted(self._state, [segment]):
+                raise CheckPending(segment.txn_index.path)
             transactions, is_complete = segment.txn_index.collect_aborted(start_offset, upper_bound)
             aborted += [(txn.first_offset, txn.producer_id) for txn in transactions]
             if is_complete:
                 break
         return [(producer_id, first_offset) for first_offset, producer_id in sorted(aborted)]
+
+
+def _is_hole(segment: LogSegment, position: int) -> bool:
+    return intact_span(segment.log.holes, position, segment.log.size)[0] != position

@@ -30,6 +30,7 @@ from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.append import roll
+from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
 from odradek.storage.log.truncation import advance_log_start
 from odradek.storage.segment.names import DELETED_SUFFIX, SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX, segment_file_name
@@ -236,6 +237,16 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
     offsets, segments = state.offsets, state.segments
     bounds = RetentionBounds(offsets.log_start_offset, state.consumable_end_offset, offsets.log_end_offset)
     decision = find_deletable_segments(segments.ascending(), bounds, state.config, now_ms)
+    for index, reason in enumerate(decision.reasons):
+        # A damaged time index must not expire a segment, so either the modification time or a check must confirm it.
+        segment = segments.ascending()[index]
+        if reason is not SegmentDeletionReason.TIME or segment.is_trusted:
+            continue
+        if now_ms - state.fs.mtime_ms(segment.log.path) <= state.config.retention_ms:
+            if ensure_trusted(state, segments.ascending()[index : len(decision.reasons)]):
+                return apply_retention(state, now_ms)
+            decision = RetentionDecision(decision.reasons[:index], False, None)
+            break
     _maybe_warn_future_timestamp(state, decision, now_ms)
     count = len(decision.reasons)
     if not count:

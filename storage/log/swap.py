@@ -28,13 +28,14 @@ from __future__ import annotations
 import logging
 import os.path
 from contextlib import suppress
+from typing import NamedTuple
 
-from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.compaction.task import CleanedGroup
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.retention import SegmentDeletion, complete_deletion, detach_segments
 from odradek.storage.log.state import LogState
+from odradek.storage.segment.damage import DamagedRange, iter_segment
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
@@ -49,6 +50,7 @@ from odradek.storage.segment.names import (
     parse_segment_file,
     segment_file_name,
 )
+from odradek.storage.segment.quarantine import move_to_quarantine
 from odradek.storage.segment.segment import LogSegment
 
 logger = logging.getLogger(__name__)
@@ -237,8 +239,10 @@ def _is_leftover(name: str, file: SegmentFileName | None, min_cleaned_offset: in
     return file.suffix == CLEANED_SUFFIX or (file.suffix == SWAP_SUFFIX and file.base_offset >= min_cleaned_offset)
 
 
-def complete_swaps(state: LogState) -> None:
+def complete_swaps(state: LogState, *, may_undo: bool = True) -> None:
     """Finish interrupted swaps: delete the replaced segments, then remove the `.swap` suffixes.
+
+    With `may_undo`, damaged `.swap` files are discarded instead if their sources still exist.
 
     Args:
         state: State of the log being loaded. `remove_temp_files` must have run first.
@@ -248,14 +252,30 @@ def complete_swaps(state: LogState) -> None:
     swap_files = {name: file for name, file in files.items() if file.suffix == SWAP_SUFFIX}
     if not swap_files:
         return
-    replaced_ranges = [_read_offset_range(state, file) for file in swap_files.values() if file.extension == LOG_SUFFIX]
-    if replaced_ranges:
-        start_offset, end_offset = min(first for first, _ in replaced_ranges), max(last for _, last in replaced_ranges)
+    sources = {
+        file.base_offset: name for name, file in files.items() if file.extension == LOG_SUFFIX and not file.suffix
+    }
+    swaps = [
+        _scan_swap(state, file, max(sources, default=0)) for file in swap_files.values() if file.extension == LOG_SUFFIX
+    ]
+    if swaps:
+        start_offset, end_offset = swaps[0].base_offset, max(swap.end_offset for swap in swaps)
+        is_damaged = any(swap.is_damaged for swap in swaps)
+        if is_damaged and may_undo and start_offset in sources:  # sources are deleted oldest first
+            state.fs.write_file(os.path.join(state.path, sources[start_offset] + CLEANED_SUFFIX), b"")
+            remove_temp_files(state.fs, state.path)
+            return
+        doubtful_paths = []
         for name, file in files.items():
             is_segment_file = file.extension == LOG_SUFFIX or file.extension in INDEX_SUFFIXES
             if is_segment_file and not file.suffix and start_offset <= file.base_offset < end_offset:
-                logger.info("removing file replaced by swap path=%s", os.path.join(state.path, name))
-                state.fs.unlink(os.path.join(state.path, name))
+                path = os.path.join(state.path, name)
+                logger.info("removing file replaced by swap path=%s", path)
+                if file.extension == LOG_SUFFIX and (is_damaged or file.base_offset > swaps[-1].verified_offset):
+                    doubtful_paths.append(path)
+                else:
+                    state.fs.unlink(path)
+        move_to_quarantine(state.fs, doubtful_paths, max_bytes=state.config.quarantine_bytes)
     for name, file in swap_files.items():
         if file.extension != SNAPSHOT_SUFFIX:
             target = segment_file_name(file.base_offset, file.extension)
@@ -263,16 +283,29 @@ def complete_swaps(state: LogState) -> None:
     state.fs.sync_dir(state.path)
 
 
-def _read_offset_range(state: LogState, swap: SegmentFileName) -> tuple[int, int]:
-    """Return the [base offset, next offset) of a `.log.swap` file by scanning its batch headers."""
+class _SwapFile(NamedTuple):
+    base_offset: int
+    verified_offset: int
+    """The offset after the last batch but one. No neighbour confirms the base offset of the last batch."""
+    end_offset: int
+    is_damaged: bool
+
+
+def _scan_swap(state: LogState, swap: SegmentFileName, active_base_offset: int) -> _SwapFile:
+    """Find the offsets of a `.log.swap` file. They decide which segments are deleted, so the batches are verified."""
     path = os.path.join(state.path, segment_file_name(swap.base_offset, LOG_SUFFIX, SWAP_SUFFIX))
     log_file = LogFile(state.fs, path, state.fs.file_size(path))
-    next_offset = swap.base_offset + 1  # even an empty swap file replaces the segment with the same base offset
+    # Even an empty swap file replaces the segment with the same base offset.
+    verified_offset = next_offset = swap.base_offset + 1
+    is_damaged = False
     try:
-        for _, header in log_file.headers():
-            next_offset = max(next_offset, header.next_offset)
-    except CorruptBatch as error:
-        logger.warning("corrupt batch in swap file path=%s reason=%s", path, error)
+        limit = active_base_offset if active_base_offset > swap.base_offset else None
+        for item in iter_segment(log_file, swap.base_offset, limit):
+            if isinstance(item, DamagedRange):
+                logger.error("swap file is damaged path=%s %s", path, item.describe())
+                is_damaged = True
+            else:
+                verified_offset, next_offset = next_offset, item.last_offset + 1
     finally:
         log_file.close()
-    return swap.base_offset, next_offset
+    return _SwapFile(swap.base_offset, verified_offset, next_offset, is_damaged)

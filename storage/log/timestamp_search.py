@@ -39,7 +39,7 @@ from odradek.storage.env.fs import File, FileSystem, read_incrementally
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import max_decompressed_size
-from odradek.storage.segment.log_file import LogFile, parse_header_any_magic
+from odradek.storage.segment.log_file import LogFile, intact_span, parse_header_any_magic
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 from odradek.storage.segment.snapshots import LogSnapshot, lookup_position, open_time_index
@@ -140,7 +140,9 @@ class RecordTimestampLookup:
             snapshot = snapshots[segment_number]
             file = files.get(segment_number)
             if file is None:
-                file = files[segment_number] = LogFile(self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes)
+                file = files[segment_number] = LogFile(
+                    self._fs, snapshot.path(LOG_SUFFIX), snapshot.log_bytes, holes=snapshot.holes
+                )
             position = file.find_batch(target.offset, self._start_position(snapshot, target, segment_number))
             if position is not None:
                 return file.header_at(position)
@@ -320,14 +322,16 @@ class TimestampSearch:
         config = self._config
         file = self._fs.open(snapshot.path(LOG_SUFFIX), writable=False)
         try:
-            yield from _iter_matching_batches(
-                file,
-                position,
-                snapshot.log_bytes,
-                predicate,
-                window_bytes=config.timestamp_scan_window_bytes,
-                buffer_bytes=config.read_buffer_cap_bytes,
-            )
+            while position < snapshot.log_bytes:
+                start, position = intact_span(snapshot.holes, position, snapshot.log_bytes)
+                yield from _iter_matching_batches(
+                    file,
+                    start,
+                    position,
+                    predicate,
+                    window_bytes=config.timestamp_scan_window_bytes,
+                    buffer_bytes=config.read_buffer_cap_bytes,
+                )
         finally:
             file.close()
 

@@ -9,6 +9,7 @@ from odradek.storage.errors import TooManyProducers
 from odradek.storage.log.reader import FetchSlice, LogReader
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
+from odradek.storage.segment.txn_index import AbortedTxn
 
 
 class LogTransactions:
@@ -111,6 +112,16 @@ class LogTransactions:
             "read aborted transactions of",
             lambda: self._reader.aborted_transactions_for_fetch(start_offset, fetch_slice),
         )
+
+    def aborts_without_marker(self) -> list[AbortedTxn]:
+        """Return the aborted transactions whose marker is in a damaged range, in log order. May raise OSError."""
+        return [
+            txn
+            for segment in self._state.segments
+            if segment.damage
+            for txn in segment.txn_index.entries()
+            if any(damage.first_offset <= txn.last_offset < (damage.end_offset or 0) for damage in segment.damage)
+        ]
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:
         """Find the aborted transactions that overlap an offset range.

@@ -18,11 +18,13 @@ from zlib import crc32
 
 from odradek.protocol.records.batch import (
     CRC_DATA_START,
+    CRC_OFFSET,
     HEADER,
     HEADER_SIZE,
     LOG_OVERHEAD,
     MAGIC_OFFSET,
     MAGIC_V2,
+    NO_SEQUENCE,
     OFFSET_LENGTH_EPOCH,
     PREFIX_SIZE,
     BatchHeader,
@@ -39,7 +41,13 @@ WINDOW_BYTES: Final = 1 << 20  # a window larger than the CPU caches gains nothi
 MAX_EPOCH: Final = (1 << 31) - 1
 UNUSED_SPACE: Final = "unused space"
 """The reason of a range of zeros at the end of the file, as preallocation leaves after a crash."""
+MISSING_BATCHES: Final = "missing batches"
+"""The reason of an empty range that stands for flushed batches that are no longer in the file."""
+TORN_BATCH: Final = "torn batch"
+SECTOR_BYTES: Final = 512
 
+_MARKER_BYTES: Final = 78
+_MAX_MARKER_ATTEMPTS: Final = 100
 _SEARCH_BYTES: Final = 1 << 14
 _MAX_END_CANDIDATES: Final = 16
 _MAX_EMBEDDED_BYTES: Final = 16 << 20  # a longer run of batches is not taken for a record value
@@ -64,16 +72,71 @@ class DamagedRange(NamedTuple):
     header: BatchHeader | None = None
     """The unverified header, if the range is exactly one batch."""
     restored: BatchView | None = None
-    """The corrected batch, if only its first PREFIX_SIZE bytes were damaged. No records are lost in that case."""
+    """The corrected batch, if only fields outside the CRC, or one byte of a transaction marker, were damaged."""
 
     @property
     def end_position(self) -> int:
         """The position after the range."""
         return self.position + self.size
 
+    @property
+    def may_hold_marker(self) -> bool:
+        """Whether a transaction marker may have been lost, as opposed to one data batch."""
+        return self.header is None or _resembles_marker(self.header)
+
+    def describe(self) -> str:
+        """Return the location and cause as `key=value` pairs. The offset range is inclusive."""
+        offsets = f"{self.first_offset}-{'unknown' if self.end_offset is None else self.end_offset - 1}"
+        offsets = "none" if self.first_offset == self.end_offset else offsets
+        return f"position={self.position} bytes={self.size} offsets={offsets} reason={self.reason}"
+
+
+def _resembles_marker(header: BatchHeader) -> bool:
+    is_data = not header.is_control and header.has_producer_id != (header.base_sequence == NO_SEQUENCE)
+    return header.size_bytes == _MARKER_BYTES and not (is_data and header.record_count == 1)
+
+
+def find_trailing_zeros(log: LogFile) -> int:
+    """Return the position from which `log` contains only zeros. Blocks on disk I/O."""
+    for end in range(log.size, 0, -WINDOW_BYTES):
+        start = max(end - WINDOW_BYTES, 0)
+        data = log.read(start, end - start)
+        if data != bytes(len(data)):
+            return start + len(data.rstrip(b"\0"))
+    return 0
+
+
+def is_torn_write(log: LogFile, damage: DamagedRange) -> bool:
+    """Return whether a crash can explain damage: the file ends early, or a missing write or sector reads as zeros.
+
+    Args:
+        log: The file. It is read, which blocks.
+        damage: One of its ranges.
+    """
+    if damage.restored is not None:
+        return False
+    position, end = damage.position, damage.end_position
+    if damage.reason == TORN_BATCH and end == log.size:
+        data = log.read(position, PREFIX_SIZE)
+        if len(data) < PREFIX_SIZE or data[MAGIC_OFFSET] <= MAGIC_V2:
+            return True
+    zeros = bytes(LOG_OVERHEAD)
+    if damage.reason == UNUSED_SPACE or zeros in (log.read(position, len(zeros)), log.read(end - 1, len(zeros))):
+        return True
+    for start in range(position - position % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES):
+        if not log.read(start, SECTOR_BYTES).strip(b"\0"):
+            return True
+    return False
+
 
 def iter_segment(
-    log: LogFile, base_offset: int, end_offset: int | None = None, *, position: int = 0, max_epoch: int = MAX_EPOCH
+    log: LogFile,
+    base_offset: int,
+    end_offset: int | None = None,
+    *,
+    position: int = 0,
+    max_epoch: int = MAX_EPOCH,
+    likely_end_offset: int = -1,
 ) -> Iterator[BatchView | DamagedRange]:
     """Yield the intact batches and damaged ranges that together cover a `.log`. Blocks on disk I/O; never writes.
 
@@ -83,6 +146,7 @@ def iter_segment(
         end_offset: An offset above all batches, such as the next segment's base offset; None if unknown.
         position: Batch boundary to start from.
         max_epoch: The highest leader epoch that a batch can have, if known.
+        likely_end_offset: A recorded, possibly stale log end offset, used to restore the last batch's base offset.
 
     Returns:
         The items in file order, with increasing offsets. Only the header of an intact batch larger than WINDOW_BYTES
@@ -91,7 +155,7 @@ def iter_segment(
     Raises:
         OSError: A read failed.
     """
-    scanner = _Scanner(log, base_offset, MAX_OFFSET if end_offset is None else end_offset, max_epoch)
+    scanner = _Scanner(log, base_offset, MAX_OFFSET if end_offset is None else end_offset, max_epoch, likely_end_offset)
     pending: DamagedRange | None = None
     while position < log.size:
         item = scanner.read_item(position)
@@ -123,20 +187,32 @@ def _with_end(damage: DamagedRange | None, end_offset: int | None) -> list[Damag
     return [] if damage is None else [damage._replace(end_offset=end_offset)]
 
 
+def _correct_one_byte(content: memoryview, crc: int) -> None:
+    for index, original in enumerate(bytes(content)):
+        for value in range(256):
+            content[index] = value
+            if crc32c(content) == crc:
+                return
+        content[index] = original
+
+
 class _Scanner:
     """Classifies the bytes at successive positions, tracking the expected offset and leader epoch."""
 
-    def __init__(self, log: LogFile, next_offset: int, end_offset: int, max_epoch: int) -> None:
+    def __init__(self, log: LogFile, next_offset: int, end_offset: int, max_epoch: int, likely_end_offset: int) -> None:
+        self._likely_end_offset = likely_end_offset
         self._log = log
         self._next_offset = next_offset
         self._end_offset = end_offset
         self._max_epoch = max_epoch
         self._epoch = -1
+        self._is_contiguous = True  # no offsets have been skipped
         self._has_seen_v2 = False
         self._window = b""
         self._window_position = 0
         self._budget = 64 * log.size + (16 << 20)
         self._zeros_position = -1
+        self._marker_attempts = 0
 
     def read_item(self, position: int) -> BatchView | DamagedRange:
         """Return the batch or the damage that starts at `position`."""
@@ -150,7 +226,7 @@ class _Scanner:
             if not self._has_valid_crc(batch):
                 reason = "wrong CRC"
         else:
-            reason = "invalid header" if batch is None and position + HEADER_SIZE <= self._log.size else "torn batch"
+            reason = "invalid header" if batch is None and position + HEADER_SIZE <= self._log.size else TORN_BATCH
         if reason or batch is None:
             return self._read_damage(position, reason)
         if (
@@ -170,6 +246,7 @@ class _Scanner:
         base_offset = self._infer_base_offset(batch, following)
         if base_offset < 0:
             return DamagedRange(batch.position, batch.size, self._next_offset, None, "wrong offset", batch.header())
+        self._is_contiguous = self._is_contiguous and base_offset == self._next_offset
         epoch = self._infer_epoch(batch, following)
         self._next_offset = base_offset + batch.last_offset - batch.base_offset + 1
         self._epoch, self._has_seen_v2 = epoch, not batch.is_legacy
@@ -180,7 +257,8 @@ class _Scanner:
         if not reason:
             return batch
         prefix = OFFSET_LENGTH_EPOCH.pack(base_offset, batch.size - LOG_OVERHEAD, epoch) + bytes([MAGIC_V2])
-        restored = self._with_prefix(batch.position, batch.size, prefix[:LOG_OVERHEAD] if batch.is_legacy else prefix)
+        prefix = prefix[:LOG_OVERHEAD] if batch.is_legacy else prefix
+        restored = self._with_prefix(batch.position, batch.size, prefix + bytes(batch.data()[len(prefix) :]))
         return DamagedRange(
             batch.position, batch.size, base_offset, self._next_offset, reason, restored.header(), restored
         )
@@ -191,6 +269,10 @@ class _Scanner:
         if count <= 0:
             return -1
         is_in_range = expected <= batch.base_offset and batch.last_offset < limit
+        if following is None and not batch.is_legacy and self._is_contiguous:
+            flipped = (batch.base_offset ^ expected) & ((1 << 64) - 1)
+            if expected + count == self._likely_end_offset or (flipped >> 33 and flipped.bit_count() == 1):
+                return expected
         if following is not None and expected + count <= following.base_offset < limit:
             limit = following.base_offset
             if is_in_range and batch.last_offset >= limit:  # one of the two batches is wrong
@@ -233,6 +315,11 @@ class _Scanner:
         restored = self._restore_framing(position, header, records_end)
         if restored is not None:
             return self._check_prefix(restored, "wrong length" if header.magic == MAGIC_V2 else "wrong magic")
+        if _resembles_marker(header) and header.magic == MAGIC_V2 and position + _MARKER_BYTES <= size:
+            restored = self._restore_marker(position, header.crc)
+            if restored is not None:
+                return self._check_prefix(restored, reason)
+        self._is_contiguous = False
         batch = self._batch_at(position)
         end = position + header.size_bytes
         has_records = records_end > position + HEADER_SIZE
@@ -272,6 +359,19 @@ class _Scanner:
                     continue
                 return batch
         return None
+
+    def _restore_marker(self, position: int, crc: int) -> BatchView | None:
+        """Correct one wrong byte in a transaction marker, which is short enough for its CRC to identify the byte."""
+        data = bytearray(self._log.read(position, _MARKER_BYTES))
+        content = memoryview(data)[CRC_DATA_START:]
+        if (crc32c(content) ^ crc).to_bytes(4, "big").count(0) == 3:
+            content_crc = crc32c(content).to_bytes(4, "big")
+            data = data[:CRC_OFFSET] + content_crc + data[CRC_DATA_START:]
+        elif self._marker_attempts < _MAX_MARKER_ATTEMPTS:
+            self._marker_attempts += 1
+            _correct_one_byte(content, crc)
+        batch = BatchView(bytes(data), 0, position)
+        return batch if batch.has_valid_crc() and batch.header().is_control else None
 
     def _skip_records(self, position: int) -> int:
         """Return the end of the uncompressed records at `position`, without relying on their batch header."""
@@ -332,14 +432,8 @@ class _Scanner:
         return self._log.size
 
     def _find_trailing_zeros(self) -> int:
-        """Return the position from which the file contains only zeros."""
-        end = self._log.size
-        while self._zeros_position < 0:
-            start = max(end - WINDOW_BYTES, 0)
-            data = self._log.read(start, end - start)
-            if not start or data != bytes(len(data)):
-                self._zeros_position = start + len(data.rstrip(b"\0"))
-            end = start
+        if self._zeros_position < 0:
+            self._zeros_position = find_trailing_zeros(self._log)
         return self._zeros_position
 
     # --- reading ---
@@ -382,7 +476,7 @@ class _Scanner:
     def _buffer(self, position: int, read_bytes: int) -> int:
         """Make the window cover a header at `position`, and return its position in the window."""
         start = position - self._window_position
-        if start >= 0 and start + HEADER_SIZE <= len(self._window):
+        if start >= 0 and start + min(HEADER_SIZE, self._log.size - position) <= len(self._window):
             return start
         self._fill(position, read_bytes)
         return 0

@@ -11,6 +11,7 @@ the appends then stay in memory, "unwritten", until another thread writes them.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator
 from struct import Struct
@@ -66,6 +67,9 @@ BatchCallback = Callable[[BatchHeader, memoryview], None]
 The callback may read the bytes only for a control batch, and only during the call.
 """
 
+Holes = tuple[tuple[int, int], ...]
+"""The ascending (start, end) positions of the known damaged ranges of a file."""
+
 _NO_BYTES: Final = memoryview(b"")
 
 
@@ -104,6 +108,7 @@ class LogFile:
         size: Logical size in bytes.
         preallocation: Enables preallocation and direct I/O; None for buffered I/O.
         queue: The log's queue of deferred writes, or None to write synchronously.
+        holes: The damaged ranges that lookups and scans skip.
     """
 
     __slots__ = (
@@ -112,6 +117,7 @@ class LogFile:
         "_queue",
         "direct_appender",
         "file",
+        "holes",
         "open_segment_handle",
         "path",
         "preallocation",
@@ -126,7 +132,9 @@ class LogFile:
         size: int = 0,
         preallocation: Preallocation | None = None,
         queue: WriteQueue | None = None,
+        holes: Holes = (),
     ) -> None:
+        self.holes = holes
         self._fs = fs
         self._queue = queue or WriteQueue()
         self.path = path
@@ -313,9 +321,9 @@ class LogFile:
         Raises:
             CorruptBatch: A batch length is invalid.
         """
-        end = self.size
         unpack = _OFFSET_FIELDS.unpack_from
-        while position < end:
+        while position < self.size:
+            position, end = intact_span(self.holes, position, self.size)
             window = self.read(position, HEADER_WINDOW_BYTES)
             if len(window) < HEADER_SIZE:
                 if len(window) < MIN_LEGACY_SIZE:
@@ -349,10 +357,11 @@ class LogFile:
             CorruptBatch: A batch length is invalid.
         """
         first_end = window_start = position
-        while window_start < self.size:
+        end = intact_span(self.holes, position, self.size)[1]
+        while window_start < end:
             window = self.read(window_start, HEADER_WINDOW_BYTES)
             window_pos = 0
-            while window_pos + LOG_OVERHEAD <= len(window):
+            while window_pos + LOG_OVERHEAD <= len(window) and window_start + window_pos < end:
                 length = int.from_bytes(window[window_pos + 8 : window_pos + 12], "big", signed=True)
                 if length < MIN_LEGACY_LENGTH:
                     raise CorruptBatch(
@@ -422,6 +431,9 @@ class LogFile:
         """
         end, window, start = self.size, b"", 0
         while position < end:
+            if self.holes and (intact_position := intact_span(self.holes, position, end)[0]) > position:
+                position, window, start = intact_position, b"", 0
+                continue
             header_size = min(HEADER_SIZE, end - position)
             if start + header_size > len(window):
                 window, start = self._read_at_least(header_size, position, window_bytes), 0
@@ -485,6 +497,23 @@ class LogFile:
         return self.direct_appender is not None and (
             self.direct_appender.has_unwritten or self.direct_appender.is_trim_pending
         )
+
+
+def intact_span(holes: Holes, position: int, size: int) -> tuple[int, int]:
+    """Return the first range without known damage at or after a position.
+
+    Args:
+        holes: The file's damaged ranges.
+        position: A batch boundary, or the start of a damaged range.
+        size: The size of the file. Both results equal it if nothing intact remains.
+    """
+    if holes:
+        for index in range(bisect_left(holes, (position, 0)), len(holes)):
+            start, end = holes[index]
+            if start > position:
+                return position, start
+            position = end
+    return position, size
 
 
 @final

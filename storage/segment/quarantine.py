@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os.path
+from collections.abc import Collection, Sequence
 
 from odradek.storage.env.fs import FileSystem
 
@@ -15,6 +16,7 @@ QUARANTINE_DIR = "quarantine"
 MAX_FILES = 100
 _SAVED_SUFFIX = ".saved"  # deleted, oldest first, when the quarantine is full
 _ORIGINAL_SUFFIX = ".original"  # deleted only by the operator
+_MARKER_PREFIX = "damaged-"  # an empty file, named after the base offset of a segment that startup must check
 _COPY_BYTES = 1 << 20
 
 logger = logging.getLogger(__name__)
@@ -30,8 +32,8 @@ def quarantine(
         path: A file in a partition directory. It is not changed.
         position: Start of the range.
         end: End of the range, or None for the end of the file.
-        max_bytes: Older copies are deleted until the quarantine has at most this size and MAX_FILES files; the new
-            copy is kept even if it is larger. With None, the copy is not counted and is never deleted automatically.
+        max_bytes: Older copies are deleted until they have at most this size and MAX_FILES files; the new
+            copy is always kept. With None, the copy is not counted and is never deleted automatically.
 
     Returns:
         The path of the copy: `quarantine/<sequence number>-<file name>-<position>.saved`, or `.original` if `max_bytes`
@@ -40,30 +42,75 @@ def quarantine(
     Raises:
         OSError: The copy is not durable, so the caller must keep the original.
     """
-    parent, name = os.path.split(path)
-    directory = os.path.join(parent, QUARANTINE_DIR)
-    fs.make_dirs(directory)
-    entries = [entry for entry in fs.list_dir(directory) if entry.name[:8].isdecimal()]
-    sequence = max((int(entry.name[:8]) for entry in entries), default=0) + 1
-    suffix = _ORIGINAL_SUFFIX if max_bytes is None else _SAVED_SUFFIX
-    target = os.path.join(directory, f"{sequence:08d}-{name}-{position}{suffix}")
-    end = fs.file_size(path) if end is None else end
+    [target] = _prepare(fs, [path], position, max_bytes)
     try:
-        _copy(fs, path, target, position, end)
+        _copy(fs, path, target, position, fs.file_size(path) if end is None else end)
     except OSError:
         fs.unlink(target)
         raise
-    if max_bytes is not None:
-        total_bytes = end - position
-        saved = [entry for entry in entries if entry.name.endswith(_SAVED_SUFFIX)]
-        for count, entry in enumerate(reversed(saved), start=2):
-            total_bytes += entry.size_bytes
-            if total_bytes > max_bytes or count > MAX_FILES:
-                logger.warning("deleting old quarantine file path=%s", os.path.join(directory, entry.name))
-                fs.unlink(os.path.join(directory, entry.name))
-    fs.sync_dir(directory)
-    fs.sync_dir(parent)
+    fs.sync_dir(os.path.dirname(target))
     return target
+
+
+def move_to_quarantine(fs: FileSystem, paths: Sequence[str], *, max_bytes: int) -> None:
+    """Rename files into the quarantine, which needs no free space. The caller must fsync their directory.
+
+    Args:
+        fs: File system.
+        paths: Files in one partition directory.
+        max_bytes: As for `quarantine`.
+    """
+    if paths:
+        targets = _prepare(fs, paths, 0, max_bytes)
+        for path, target in zip(paths, targets, strict=True):
+            logger.warning("moving file to quarantine path=%s copy=%s", path, target)
+            fs.rename(path, target)
+        fs.sync_dir(os.path.dirname(targets[0]))
+
+
+def mark_damaged(fs: FileSystem, partition_dir: str, base_offset: int) -> None:
+    """Durably record that the segment at `base_offset` of the log in `partition_dir` is damaged."""
+    path = os.path.join(partition_dir, QUARANTINE_DIR, f"{_MARKER_PREFIX}{base_offset}")
+    if not fs.exists(path):
+        directory = _create_dir(fs, partition_dir)
+        fs.write_file(path, b"")
+        fs.sync_dir(directory)
+
+
+def list_damaged(fs: FileSystem, partition_dir: str) -> set[int]:
+    """Return the base offsets passed to `mark_damaged` for `partition_dir`, which must have a quarantine."""
+    names = [entry.name for entry in fs.list_dir(os.path.join(partition_dir, QUARANTINE_DIR))]
+    return {int(offset) for name in names if (offset := name.removeprefix(_MARKER_PREFIX)).isdecimal()}
+
+
+def unmark_damaged(fs: FileSystem, partition_dir: str, base_offsets: Collection[int]) -> None:
+    """Durably undo `mark_damaged` for the `base_offsets` in `partition_dir`."""
+    for base_offset in base_offsets:
+        fs.unlink(os.path.join(partition_dir, QUARANTINE_DIR, f"{_MARKER_PREFIX}{base_offset}"))
+    if base_offsets:
+        fs.sync_dir(os.path.join(partition_dir, QUARANTINE_DIR))
+
+
+def _create_dir(fs: FileSystem, partition_dir: str) -> str:
+    directory = os.path.join(partition_dir, QUARANTINE_DIR)
+    fs.make_dirs(directory)
+    fs.sync_dir(partition_dir)
+    return directory
+
+
+def _prepare(fs: FileSystem, paths: Sequence[str], position: int, max_bytes: int | None) -> list[str]:
+    """Delete the copies that exceed the limits, and return the paths for new copies of `paths`."""
+    directory = _create_dir(fs, os.path.dirname(paths[0]))
+    entries = [entry for entry in fs.list_dir(directory) if entry.name[:8].isdecimal()]
+    sequence = max((int(entry.name[:8]) for entry in entries), default=0) + 1
+    total_bytes = 0
+    for count, entry in enumerate(entry for entry in reversed(entries) if entry.name.endswith(_SAVED_SUFFIX)):
+        total_bytes += entry.size_bytes
+        if max_bytes is not None and (total_bytes > max_bytes or count >= MAX_FILES):
+            logger.warning("deleting old quarantine file path=%s", os.path.join(directory, entry.name))
+            fs.unlink(os.path.join(directory, entry.name))
+    suffix = _ORIGINAL_SUFFIX if max_bytes is None else _SAVED_SUFFIX
+    return [os.path.join(directory, f"{sequence:08d}-{os.path.basename(path)}-{position}{suffix}") for path in paths]
 
 
 def _copy(fs: FileSystem, source_path: str, target_path: str, start: int, end: int) -> None:

@@ -7,28 +7,26 @@ batch of a leader epoch, producer or transaction, control batches, and the most 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import (
     CONTROL_BIT,
-    CRC_DATA_START,
     HEADER,
     NO_TIMESTAMP,
     TRANSACTIONAL_BIT,
 )
-from odradek.protocol.records.crc import crc32c
-from odradek.protocol.records.errors import CorruptBatch
+from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY, OffsetIndex, TimeIndex
 from odradek.storage.segment.log_file import (
     BatchCallback,
     BatchView,
-    LogFile,
     ProducerBatchFilter,
-    has_valid_crc,
 )
 from odradek.storage.stats import LoadProgress
 
-WINDOW_BYTES = 1 << 20  # a window larger than the CPU caches gains nothing
+DamageCallback = Callable[[DamagedRange], bool]
+"""Returns whether the scan continues after the range."""
 
 
 class OffsetOverflow(Exception):
@@ -119,7 +117,7 @@ class IndexBuilder:
 
 
 class SegmentScanResult(NamedTuple):
-    """The valid prefix of a segment. `corruption` is the reason the scan stopped early, or empty."""
+    """The part of a segment that is kept. `corruption` is the reason the scan stopped early, or empty."""
 
     valid_bytes: int
     next_offset: int
@@ -127,68 +125,73 @@ class SegmentScanResult(NamedTuple):
     truncated_bytes: int = 0  # set by recover_segment
 
 
-def scan_segment(
-    log: LogFile, index_builder: IndexBuilder, on_batch: BatchCallback, progress: LoadProgress, *, latest_epoch: int
-) -> SegmentScanResult:
-    """Read a segment up to the first invalid batch. Blocks on disk I/O.
+class SegmentScan:
+    """A resumable scan of one segment.
 
     Args:
-        log: The segment's `.log` file.
-        index_builder: A new builder, which receives the index entries of the valid batches.
-        on_batch: Called for valid batches that affect producer state or start a leader epoch.
+        items: The result of `iter_segment`.
+        index_builder: A new builder, which receives the index entries of the intact and restored batches.
+        on_batch: Called for those batches that affect producer state or start a leader epoch.
+        on_damage: Called for each damaged range, after `on_batch` has received the batches before it.
         progress: Receives the number of bytes scanned.
         latest_epoch: The latest leader epoch already known; -1 for none.
-
-    Returns:
-        The size and next offset of the valid batches, and a description of the first invalid batch, if any.
-
-    Raises:
-        OffsetOverflow: The segment must be split.
-        OSError: A read failed.
     """
-    batch_filter = ProducerBatchFilter(on_batch)
-    position = reported_bytes = 0
-    next_offset = index_builder.base_offset
-    corruption = ""
-    batches = log.batches(window_bytes=WINDOW_BYTES, max_buffered_bytes=WINDOW_BYTES)
-    while position < log.size:
-        try:
-            batch = next(batches, None)
-            if batch is None:
-                raise CorruptBatch("torn batch")
-            if not _has_valid_crc(log, batch):
-                raise CorruptBatch("wrong CRC")
-            if batch.last_offset < next_offset:
-                raise CorruptBatch(f"offset {batch.last_offset} is not above {next_offset - 1}")
-        except CorruptBatch as error:
-            corruption = f"{error} at byte {position}"
-            break
-        index_builder.add_batch(position, batch.last_offset, batch.max_timestamp)
-        if batch.producer_id >= 0 or batch.leader_epoch > latest_epoch:
+
+    def __init__(
+        self,
+        items: Iterator[BatchView | DamagedRange],
+        index_builder: IndexBuilder,
+        on_batch: BatchCallback,
+        on_damage: DamageCallback,
+        progress: LoadProgress,
+        *,
+        latest_epoch: int,
+    ) -> None:
+        self._items = items
+        self._index_builder = index_builder
+        self._batch_filter = ProducerBatchFilter(on_batch)
+        self._on_damage = on_damage
+        self._progress = progress
+        self._latest_epoch = latest_epoch
+        self.position = 0
+        self.next_offset = index_builder.base_offset
+        self.stop_reason = ""  # of the damage at which the scan stopped
+
+    def run(self, max_bytes: int) -> bool:
+        """Scan about `max_bytes` and return whether more may remain. Blocks on disk I/O.
+
+        Raises:
+            OffsetOverflow: The segment must be split.
+            OSError: A read failed.
+        """
+        start, has_more = self.position, False
+        for item in self._items:
+            if isinstance(item, BatchView):
+                self._add_batch(item)
+            else:
+                self._batch_filter.drain_all()
+                if not self._on_damage(item):
+                    self.stop_reason = item.reason
+                    break
+                if item.restored is not None:
+                    self._add_batch(item.restored)
+                self.position = item.end_position
+            if self.position - start >= max_bytes:
+                has_more = True
+                break
+        if not has_more:
+            self._batch_filter.drain_all()
+        self._progress.scanned_bytes += self.position - start
+        return has_more
+
+    def _add_batch(self, batch: BatchView) -> None:
+        self._index_builder.add_batch(batch.position, batch.last_offset, batch.max_timestamp)
+        if batch.producer_id >= 0 or batch.leader_epoch > self._latest_epoch:
             key = ~batch.producer_id if batch.attributes & TRANSACTIONAL_BIT else batch.producer_id
-            headers = batch_filter.headers_by_producer.get(key)
-            if headers is not None and batch.leader_epoch <= latest_epoch and not batch.attributes & CONTROL_BIT:
+            headers = self._batch_filter.headers_by_producer.get(key)
+            if headers is not None and batch.leader_epoch <= self._latest_epoch and not batch.attributes & CONTROL_BIT:
                 headers.append(HEADER.unpack_from(batch.buffer, batch.start))
             else:
-                batch_filter.emit(batch.header(), batch.data())
-                latest_epoch = max(latest_epoch, batch.leader_epoch)
-        position, next_offset = position + batch.size, batch.last_offset + 1
-        if batch.start == 0:  # once per read
-            progress.scanned_bytes += position - reported_bytes
-            reported_bytes = position
-    progress.scanned_bytes += log.size - reported_bytes
-    batch_filter.drain_all()
-    return SegmentScanResult(position, next_offset, corruption)
-
-
-def _has_valid_crc(log: LogFile, batch: BatchView) -> bool:
-    """Check the CRC of a batch. One that exceeds its buffer is read in chunks, because its length may be corrupt."""
-    if batch.start + batch.size <= len(batch.buffer):
-        return batch.has_valid_crc()
-    if batch.is_legacy:
-        return has_valid_crc(batch.header(), memoryview(log.read(batch.position, batch.size)))
-    buffered = batch.data()
-    crc, end = crc32c(buffered[CRC_DATA_START:]), batch.position + batch.size
-    for position in range(batch.position + len(buffered), end, WINDOW_BYTES):
-        crc = crc32c(log.read(position, min(WINDOW_BYTES, end - position)), crc)
-    return crc == batch.header().crc
+                self._batch_filter.emit(batch.header(), batch.data())
+                self._latest_epoch = max(self._latest_epoch, batch.leader_epoch)
+        self.position, self.next_offset = batch.position + batch.size, batch.last_offset + 1

@@ -26,6 +26,7 @@ from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import Buffer, File, FileSystem
 from odradek.storage.errors import CorruptIndex, IndexTooSmall
+from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.indexes import (
     MAX_RELATIVE_OFFSET,
     OFFSET_ENTRY,
@@ -35,7 +36,7 @@ from odradek.storage.segment.indexes import (
     TimeIndex,
     compute_index_entries,
 )
-from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, LogFile, Preallocation, WriteQueue
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES, Holes, LogFile, Preallocation, WriteQueue, intact_span
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
     LOG_SUFFIX,
@@ -82,6 +83,7 @@ class SegmentSnapshot(NamedTuple):
     """None if the time index has not been loaded."""
     offset_of_largest_timestamp: int
     time_index_state: TimeIndexState
+    holes: Holes = ()
 
     def path(self, extension: str) -> str:
         """Return the path of the segment file with this extension.
@@ -127,11 +129,15 @@ class LogSegment:
         "base_offset",
         "bytes_since_index",
         "created_ms",
+        "damage",
         "directory",
         "file_suffix",
         "index_interval_bytes",
         "is_active",
+        "is_check_requested",
+        "is_checked",
         "is_index_full",
+        "is_trusted",
         "jitter_ms",
         "largest_timestamp",
         "log",
@@ -167,6 +173,11 @@ class LogSegment:
         self.file_suffix = ""  # set while the files are being deleted or swapped in
         self.is_active = False
         self.is_index_full = False  # an index cannot take another batch's entry, so the log must roll
+        # See odradek.storage.log.integrity.
+        self.damage: tuple[DamagedRange, ...] = ()
+        self.is_trusted = True  # this process has written or scanned the segment
+        self.is_checked = False  # a SegmentCheck has completed
+        self.is_check_requested = False
         index_bytes = config.segment_index_bytes
         self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _preallocation_from_config(config), queue)
         self.offset_index = OffsetIndex(fs, self._path(INDEX_SUFFIX), base_offset, index_bytes)
@@ -237,7 +248,6 @@ class LogSegment:
 
         Raises:
             OSError: A file operation failed.
-            OffsetOverflow: A rebuild found an offset that cannot be indexed.
         """
         sizes = self._unloaded_index_sizes
         if sizes is None:
@@ -288,7 +298,7 @@ class LogSegment:
         self.time_index.file.close_without_trim()
         self.txn_index.close()
         self.log.untrack_if_closed()
-        self.is_active = True
+        self.is_active = self.is_trusted = True
         self._update_index_full()
         self.page_cache_position = self.log.size
         self.start_writeback_window()
@@ -407,8 +417,8 @@ class LogSegment:
 
     def first_timestamp(self) -> int:
         """Return the max timestamp of the first batch, or -1 if the segment is empty or the batch has no timestamp."""
-        if self.rolling_timestamp < 0 and self.log.size:
-            self.rolling_timestamp = self.log.header_at(0).max_timestamp
+        if self.rolling_timestamp < 0 and (position := self.locate(self.base_offset)) is not None:
+            self.rolling_timestamp = self.log.header_at(position).max_timestamp
         return self.rolling_timestamp
 
     def time_waited_for_roll_ms(self, now_ms: int, incoming_timestamp: int) -> int:
@@ -427,6 +437,8 @@ class LogSegment:
     def retention_timestamp(self) -> int:
         """Return the largest timestamp, or the `.log` modification time if there is none, in epoch ms."""
         self.ensure_indexes_loaded()
+        if self.damage:  # the newest timestamp may be unreadable
+            return max(self.largest_timestamp, self._fs.mtime_ms(self.log.path))
         return self.largest_timestamp if self.largest_timestamp >= 0 else self._fs.mtime_ms(self.log.path)
 
     # --- locate ---
@@ -463,6 +475,7 @@ class LogSegment:
             largest_timestamp,
             self.offset_of_largest_timestamp,
             TimeIndexState.UNVERIFIED if largest_timestamp is None else self.time_index_state,
+            self.log.holes,
         )
 
     def locate(self, offset: int) -> int | None:
@@ -475,9 +488,39 @@ class LogSegment:
             The byte position of the batch, or None if this segment has no such batch.
         """
         if offset <= self.base_offset:
-            return 0 if self.log.size else None
+            position = intact_span(self.log.holes, 0, self.log.size)[0]
+            return position if position < self.log.size else None
         self.ensure_indexes_loaded()
         return self.log.find_batch(offset, self.offset_index.lookup(offset))
+
+    def locate_verified(self, offset: int, end_offset: int) -> int | None:
+        """Like `locate`, but check that the index entry and the batch headers on the way are consistent.
+
+        Args:
+            offset: The offset to look up.
+            end_offset: Base offset of the next segment.
+
+        Raises:
+            CorruptBatch: The index or a header is damaged.
+        """
+        self.ensure_indexes_loaded()
+        start = position = self.offset_index.lookup(offset)
+        next_offset, found = self.base_offset, -1
+        if 0 <= start < self.log.size:
+            for batch in self.log.batches(start, window_bytes=HEADER_WINDOW_BYTES, max_buffered_bytes=0):
+                is_in_order = next_offset <= batch.base_offset <= batch.last_offset < end_offset
+                if not is_in_order or (0 < start == position and batch.base_offset > offset):
+                    break
+                if found >= 0:
+                    return found
+                if batch.last_offset >= offset:
+                    found = position
+                    if batch.base_offset == offset and batch.size > HEADER_WINDOW_BYTES:
+                        return found  # the next header would cost another read
+                position, next_offset = position + batch.size, batch.last_offset + 1
+        if position != self.log.size or 0 < start == position:
+            raise CorruptBatch(f"inconsistent batch or index entry at position {position} of {self.log.path}")
+        return found if found >= 0 else None
 
     def locate_end(self, position: int, max_bytes: int) -> int:
         """Find the batch boundary at which a read of at most `max_bytes` should end.
@@ -526,14 +569,14 @@ class LogSegment:
     # --- index rebuild and truncation (see also odradek.storage.segment.recovery) ---
 
     def rebuild_indexes(self) -> None:
-        """Rebuild the offset and time indexes from the batch headers, without checking CRCs.
-
-        Raises:
-            OffsetOverflow: The segment must be split.
-        """
+        """Rebuild the offset and time indexes from the batch headers, without checking CRCs."""
         builder, time_index_state = self.start_index_rebuild(), TimeIndexState.VERIFIED
+        next_offset = self.base_offset
         try:
             for batch in self.log.batches(window_bytes=HEADER_WINDOW_BYTES, max_buffered_bytes=0):
+                if not next_offset <= batch.last_offset <= self.base_offset + MAX_RELATIVE_OFFSET:
+                    raise CorruptBatch(f"offset {batch.last_offset} is out of range")
+                next_offset = batch.last_offset + 1
                 builder.add_batch(batch.position, batch.last_offset, batch.max_timestamp)
         except CorruptBatch as error:
             logger.warning("index rebuild incomplete path=%s reason=%s", self.log.path, error)
@@ -553,6 +596,7 @@ class LogSegment:
     def finish_index_rebuild(self, builder: IndexBuilder) -> None:
         """Replace the indexes with the entries of `builder`."""
         builder.write()
+        self._unloaded_index_sizes = None
         self.largest_timestamp = builder.largest_timestamp
         self.offset_of_largest_timestamp = builder.offset_of_largest_timestamp
         self.time_index_state = TimeIndexState.VERIFIED
@@ -565,6 +609,12 @@ class LogSegment:
         """
         self.ensure_indexes_loaded()  # an index must be loaded to be truncated
         position = self.locate(offset)
+        for damage in self.damage:
+            if (damage.end_offset or 0) >= offset:
+                position = damage.position if position is None else min(position, damage.position)
+        if position is not None:
+            self.damage = tuple([damage for damage in self.damage if damage.position < position])
+            self.log.holes = tuple([hole for hole in self.log.holes if hole[0] < position])
         self.offset_index.truncate_to(offset)
         self.time_index.truncate_to(offset)
         self.txn_index.truncate_to(offset)

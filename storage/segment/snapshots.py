@@ -67,7 +67,8 @@ def lookup_position(fs: FileSystem, snapshot: SegmentSnapshot, offset: int) -> i
     try:
         index.load(snapshot.index_bytes)
         index.sanity_check(snapshot.log_bytes)
-        return index.lookup(offset)
+        position = index.lookup(offset)
+        return position if 0 <= position < snapshot.log_bytes else 0
     except CorruptIndex:
         return 0
     finally:

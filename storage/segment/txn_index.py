@@ -41,6 +41,11 @@ def encode_aborted_txns(transactions: Iterable[AbortedTxn]) -> bytes:
     return b"".join(ENTRY.pack(VERSION, *txn) for txn in transactions)
 
 
+def decode_aborted_txns(data: bytes) -> list[AbortedTxn]:
+    """Decode the complete entries in `data`, the content of a possibly damaged file, without validating them."""
+    return [AbortedTxn(*fields[1:]) for fields in ENTRY.iter_unpack(data[: len(data) - len(data) % ENTRY.size])]
+
+
 class TransactionIndex:
     """The aborted transactions of a segment. The file is small, so it is read in full and not cached.
 

@@ -43,7 +43,7 @@ def _disable_fsync(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
-def open_log(fs, root: str, *, clean: bool) -> PartitionLog:
+def open_log(fs, root: str, *, clean: bool, end_offset: int = LOG_END) -> PartitionLog:
     return PartitionLog.open(
         fs,
         FixedClock(),
@@ -51,8 +51,8 @@ def open_log(fs, root: str, *, clean: bool) -> PartitionLog:
         os.path.join(root, "t-0"),
         TP,
         CONFIG,
-        recovery_point=1 << 40,
-        high_watermark=1 << 40,
+        recovery_point=end_offset,
+        high_watermark=end_offset,
         topic_id=bytes(range(16)),
         clean=clean,
     )
@@ -60,7 +60,7 @@ def open_log(fs, root: str, *, clean: bool) -> PartitionLog:
 
 def fill(root: str) -> None:
     """Eight small segments with superseded keys, tombstones and transactions that span segments."""
-    log = open_log(PosixFileSystem(), root, clean=True)
+    log = open_log(PosixFileSystem(), root, clean=True, end_offset=0)
     sequence = 0
     for n in range(16):
         records = [(b"k%d" % (n % 5), b"%d" % n), (b"u%d" % n, None if n % 5 == 0 else b"v" * 20)]

@@ -76,6 +76,11 @@ def edit_file(path: Path, edit: Callable[[bytearray], None]) -> Path:
     return path
 
 
+def flip_bits(path: Path, position: int, mask: int = 1) -> Path:
+    """Invert bits of one byte of a file."""
+    return edit_file(path, lambda content: content.__setitem__(position, content[position] ^ mask))
+
+
 def patch_batch(path: Path, index: int, field_position: int, data: bytes) -> Path:
     """Overwrite bytes in a batch and recompute its CRC."""
 

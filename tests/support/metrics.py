@@ -65,6 +65,7 @@ class MetricsHarness:
             image=host.current_image,
             groups=SimpleNamespace(
                 count_partitions=lambda: Counter(active=50),
+                failed_partitions=lambda: [],
                 group_stats=self.group_stats,
                 stats=self.runtime_stats,
             ),
@@ -74,6 +75,8 @@ class MetricsHarness:
                 retrying_marker_count=2,
                 timed_out_count=7,
                 count_partitions=lambda: Counter(loading=1, active=49),
+                failed_partitions=lambda: [7],
+                TOPIC="__transaction_state",
                 stats=CoordinatorRuntimeMetrics(),
             ),
             verifier=SimpleNamespace(latency_seconds=Histogram(), failure_count=4),

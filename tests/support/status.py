@@ -63,6 +63,9 @@ class FakeGroupCoordinator:
     def committed_offsets(self, group_id: str) -> Mapping[str, Mapping[int, CommittedOffset]]:
         return self.committed[group_id]
 
+    def failed_partitions(self) -> list[int]:
+        return []
+
     def count_partitions(self) -> Counter[str]:
         return self.partitions
 
@@ -102,7 +105,7 @@ class StatusHarness:
         self.host = PartitionHost(*directories, executors=Executors())
         self.groups = FakeGroupCoordinator()
         self.transactions = SimpleNamespace(
-            TOPIC="__transaction_state", count_partitions=lambda: self.transaction_partitions
+            TOPIC="__transaction_state", count_partitions=lambda: self.transaction_partitions, failed_partitions=list
         )
         self.transaction_partitions: Counter[str] = Counter(active=50)
         self.coordinators: Any = _FakeCoordinators(self)

@@ -50,7 +50,7 @@ from odradek.protocol.fast.fetch import (
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
 from odradek.storage.delivery.watermark import ScanBudget
-from odradek.storage.errors import OffsetOutOfRange, StorageError, StorageFailure
+from odradek.storage.errors import CheckPending, OffsetOutOfRange, StorageError, StorageFailure
 from odradek.storage.segment.region import MemoryRegion
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
@@ -366,6 +366,17 @@ class _FetchReader:
             params.fetch_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self._bytes_read
         )
         result.region, result.size = records.region, records.size
+        if self._is_read_committed:
+            result.aborted_transactions = []
+            if records.region is not None:
+                try:
+                    result.aborted_transactions = log.transactions.collect_aborted_for_fetch(
+                        params.fetch_offset, records
+                    )
+                except CheckPending:
+                    records.region.release()
+                    result.region, result.size = None, 0
+                    return
         self._bytes_read += records.size
         if 0 < self._bytes_read < self._min_bytes and params.fetch_offset < max_offset:
             if records.size and records.segment_base_offset < log.durability.sealed_end_offset:
@@ -375,10 +386,6 @@ class _FetchReader:
             elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
                 self._size_limited.add(cached)
                 self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
-        if self._is_read_committed:
-            result.aborted_transactions = (
-                log.transactions.collect_aborted_for_fetch(params.fetch_offset, records) if records.size else []
-            )
 
     def _may_pin_file(self) -> bool:
         """Return whether to read another region. The second half of the limit is for each response's first region."""

@@ -39,7 +39,7 @@ from odradek.storage.compaction.plan import DirtyRange, is_cleanable
 from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, Rng
-from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.errors import CheckPending, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
@@ -300,6 +300,8 @@ class LogCleaner:
     def _compute_dirty_range(self, log: PartitionLog, now_ms: int) -> DirtyRange | None:
         try:
             return log.compaction.compute_dirty_range(self._logs.cleaner_checkpoint(log.tp), now_ms)
+        except CheckPending:
+            return None
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:

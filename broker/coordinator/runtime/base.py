@@ -139,6 +139,10 @@ class Coordinator(ABC, Generic[S]):
         """Whether any shard is still loading."""
         return self._runtime.is_loading
 
+    def failed_partitions(self) -> list[int]:
+        """Return the partitions of the internal topic that could not be loaded."""
+        return self._runtime.failed_partitions()
+
     def count_partitions(self) -> Counter[str]:
         """Return the number of partitions in each `CoordinatorState`, keyed by the state's string value."""
         return self._runtime.count_by_state()

@@ -37,7 +37,8 @@ class ShardReplayer:
         while start < len(data):
             batch = BatchView(data, start)
             start += batch.size
-            if batch.last_offset < self._next_offset:
+            # Substitutes for lost abort markers may share an offset.
+            if batch.last_offset < self._next_offset - (1 if batch.attributes & CONTROL_BIT else 0):
                 continue
             self._next_offset = batch.last_offset + 1
             is_transactional = batch.attributes & TRANSACTIONAL_BIT != 0

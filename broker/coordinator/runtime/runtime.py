@@ -575,6 +575,10 @@ class CoordinatorRuntime(Generic[S]):
         for partition in list(self._contexts):
             self.unload(partition)
 
+    def failed_partitions(self) -> list[int]:
+        """Return the partitions in the FAILED state."""
+        return [context.partition for context in self._contexts.values() if context.state is CoordinatorState.FAILED]
+
     def count_by_state(self) -> Counter[str]:
         """Count the partitions in each state, for metrics."""
         return Counter(context.state.value for context in self._contexts.values())

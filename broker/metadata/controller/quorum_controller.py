@@ -592,6 +592,9 @@ class Controller:
         while reason := snapshot_deletion_reason(
             snapshots, self._snapshot_policy.retention, log_size_bytes=log.size_bytes, now_ms=self._clock.now_ms()
         ):
+            if not await self._run_in_executor(partial(log.is_snapshot_intact, snapshots[-1])):
+                snapshots.pop()  # it cannot replace the older snapshots and segments
+                continue
             snapshot_id = snapshots.pop(0).id
             logger.info("deleting metadata snapshot snapshot=%s reason=%s", snapshot_id.file_name, reason)
             # Delete the snapshot before its segments. Otherwise a crash could leave a snapshot that ends before the log

@@ -22,6 +22,7 @@ from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.moves.move import LogDirMove
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.sources import (
     AnySource,
@@ -56,6 +57,12 @@ def log_dir_sources(components: MonitoredComponents) -> Iterator[AnySource]:
         lambda: (((directory,), histogram) for directory, histogram in components.fsync_stats.latency_by_dir.items()),
     )
     yield from _recovery_sources(components.recovery)
+    yield MetricSource(
+        custom.LOG_DAMAGED,
+        lambda: (((tp.topic, str(tp.partition), text), 1) for tp, text in find_damaged_partitions(components).items()),
+    )
+    yield scalar_source(custom.RESTORED_BATCHES, lambda: components.log_manager.stats.restored_batches)
+    yield scalar_source(custom.SCRUBBED_BYTES, lambda: components.log_manager.stats.scrubbed_bytes)
     yield from _dir_status_sources(components.log_manager, components.log_dir_monitor)
     yield from _cleaner_sources(components.cleaner)
     yield from _log_dir_move_sources(components.log_dir_moves)

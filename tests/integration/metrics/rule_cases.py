@@ -151,6 +151,12 @@ CASES = (
     Case("OdradekSlowSync", 20, buckets(SYNC, DIRECTORY, growing_from(10, 60), growing_from(10, 120))),
     Case("OdradekProducersWaitForDisk", 21, {series("odradek_log_writeback_wait_seconds_total"): growing_from(10, 30)}),
     Case(
+        "OdradekLogDamaged",
+        10,
+        {series("odradek_log_damaged", 'topic="t",partition="0",detail="d"'): step_change(10, 0, 1)},
+    ),
+    Case("OdradekBatchesRestored", 10, {series("odradek_log_restored_batches_total"): step_change(10, 0, 1)}),
+    Case(
         "OdradekMoveFails",
         15,
         {series("kafka_server_replicaalterlogdirsmanager_failedpartitionscount"): step_change(10, 0, 1)},

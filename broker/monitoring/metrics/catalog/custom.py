@@ -160,6 +160,22 @@ RECOVERY_TRUNCATED_BYTES = _metric(
     "Incomplete or corrupt bytes truncated by log recovery at startup",
     ("dir",),
 )
+LOG_DAMAGED = _metric(
+    "odradek_log_damaged",
+    MetricType.GAUGE,
+    "1 for each partition that needs `odradek repair`. `detail` has the file, position and offsets of its first damage",
+    ("topic", "partition", "detail"),
+)
+RESTORED_BATCHES = _metric(
+    "odradek_log_restored_batches",
+    MetricType.COUNTER,
+    "Damaged batch headers and transaction markers that were corrected without loss",
+)
+SCRUBBED_BYTES = _metric(
+    "odradek_log_scrubbed_bytes",
+    MetricType.COUNTER,
+    "Bytes of inactive segments checked for damage in the background",
+)
 DELETED_SEGMENTS = _metric(
     "odradek_log_retention_deleted_segments",
     MetricType.COUNTER,

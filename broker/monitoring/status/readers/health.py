@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from odradek import _compiled
 from odradek._version import VERSION
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.monitoring.status.formatting import pluralize
 from odradek.broker.monitoring.status.model import BrokerHealth, BrokerInfo, BrokerSummary, HealthIssue, HealthLevel
@@ -43,6 +44,7 @@ def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
     coordinators = components.get_coordinators()
     if coordinators is not None:
         yield from _check_coordinators(coordinators)
+    yield from _check_damage(components)
     yield from _check_log_dir_moves(components)
     yield from _check_cleaner(components)
     yield from _check_scheduled_delivery(components)
@@ -68,6 +70,13 @@ def _check_partitions(components: MonitoredComponents) -> Iterator[HealthIssue]:
     if count:
         subject = "its log is" if count == 1 else "their logs are"
         yield HealthIssue(HealthLevel.ERROR, f"{pluralize(count, 'partition')} cannot be served: {subject} offline.")
+
+
+def _check_damage(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    damaged = list(find_damaged_partitions(components).items())
+    for tp, description in damaged[:MAX_LISTED_ISSUES]:
+        yield HealthIssue(HealthLevel.ERROR, f"{tp} is damaged and needs odradek repair: {description}")
+    yield from _summarize_unlisted(len(damaged), "partitions are damaged")
 
 
 def _check_coordinators(coordinators: Coordinators) -> Iterator[HealthIssue]:

@@ -42,11 +42,25 @@ async def test_corruption_before_valid_batches_is_reported(log_path: Path, posit
         verify_and_check_has_records(FS, str(log_path))
 
 
-@pytest.mark.parametrize("tail", [b"", b"\0" * 500, b"\x01" * 100])
+@pytest.mark.parametrize("tail", [b"", b"\0" * 500])
 async def test_torn_tail_is_tolerated(log_path: Path, tail: bytes) -> None:
     data = segment(log_path).read_bytes()
     segment(log_path).write_bytes(data[:-10] + tail)
     verify_and_check_has_records(FS, str(log_path))
+
+
+@pytest.mark.parametrize("tail", [b"\x01" * 10, b"\x01" * 100], ids=len)
+async def test_damage_in_the_last_batch_that_no_crash_explains_is_rejected(log_path: Path, tail: bytes) -> None:
+    segment(log_path).write_bytes(segment(log_path).read_bytes()[:-10] + tail)
+    with pytest.raises(CorruptMetadata, match="wrong CRC"):
+        verify_and_check_has_records(FS, str(log_path))
+
+
+async def test_torn_tail_is_rejected_after_a_clean_shutdown(log_path: Path) -> None:
+    (log_path.parent / ".kafka_cleanshutdown").touch()
+    segment(log_path).write_bytes(segment(log_path).read_bytes()[:-10])
+    with pytest.raises(CorruptMetadata, match="lost the committed offsets"):
+        verify_and_check_has_records(FS, str(log_path))
 
 
 async def test_empty_log_is_rejected_when_partition_logs_exist(log_path: Path) -> None:

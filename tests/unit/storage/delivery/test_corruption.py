@@ -137,10 +137,10 @@ def test_due_batches_before_corruption_are_released_after_restart(
     for _ in range(3):
         assert search_until_caught_up(log, DUE + UNCERTAINTY_MS) == 1
     assert log.delivery.watermark == 4 and log.delivery.is_lagging
-    assert visible_offsets(log) == [0, 1, 2, 3]
     assert len(caplog.records) == 1
     log.delivery.advance(LATER + UNCERTAINTY_MS - 1)
     assert log.delivery.watermark == 4
+    assert visible_offsets(log) == [0, 1, 2, 3]  # this read also triggers a check of the segment
     log.delivery.advance(LATER + UNCERTAINTY_MS)
     assert delivery_state(log) == (13, None)
     assert not log.delivery.has_read_error
@@ -233,8 +233,8 @@ def test_unreachable_index_entry_still_releases_earlier_batches(open_scheduled_l
     log.close()
     overwrite(segment_path(log, "timeindex"), (segment.time_index.file.count - 2) * 12, TIME_ENTRY.pack(DUE + 149, 149))
     corrupt_offset = position // BATCH_SIZE + 3
+    log = open_scheduled_log(clean=True, validate_on_open=False, high_watermark=151, segment_bytes=200 * BATCH_SIZE)
     overwrite(segment_path(log, "log"), corrupt_offset * BATCH_SIZE + 8, bytes(4))
-    log = open_scheduled_log(clean=True, high_watermark=151, segment_bytes=200 * BATCH_SIZE)
     search_until_caught_up(log, LATER)
     assert time < DUE + 149 and log.delivery.watermark == corrupt_offset
 

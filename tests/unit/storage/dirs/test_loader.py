@@ -9,7 +9,7 @@ from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.loader import LogDirLoader
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import SeededRng
-from odradek.storage.errors import CorruptRecord, StorageFailure
+from odradek.storage.errors import StorageError, StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch
 
@@ -171,10 +171,10 @@ def test_aborted_startup_writes_no_clean_shutdown_file_or_checkpoints(start_mana
 
     def failing_config_for(tp: TopicPartition) -> LogConfig:
         if tp.partition == 1:
-            raise CorruptRecord("injected corruption")
+            raise StorageError("injected failure")
         return CONFIG
 
-    with pytest.raises(CorruptRecord):
+    with pytest.raises(StorageError, match="injected"):
         manager.load_all(failing_config_for)
     manager.close()
     assert not (tmp_path / "a" / CLEAN_SHUTDOWN_FILE).exists()

@@ -127,12 +127,12 @@ def test_startup_reads_only_required_data(clock, rng, tmp_path, open_log, clean,
 
 
 @pytest.mark.parametrize("recovery_point", [0, 35])
-def test_corruption_is_detected_only_above_recovery_point(open_log, recovery_point):
+def test_lost_write_truncates_only_above_recovery_point(open_log, recovery_point):
     log = build_log(open_log)
     crash(log)
     with open(segment_path(log, 10, ".log"), "r+b") as file:
-        file.seek(5 * BATCH_SIZE - 1)
-        file.write(b"\xff")
+        file.seek(4 * BATCH_SIZE)
+        file.write(bytes(BATCH_SIZE))
     reopened_log = open_log(recovery_point=recovery_point, **SMALL_SEGMENTS)
     if recovery_point:
         assert reopened_log.log_end_offset == 35
@@ -157,14 +157,15 @@ def test_torn_and_zeroed_tails_are_truncated(open_log, tail):
     assert os.path.getsize(segment_path(log, 30, ".log")) == size
 
 
-def test_validate_on_open_truncates_corruption_after_clean_shutdown(open_log):
+def test_validate_on_open_reports_corruption_after_clean_shutdown(open_log):
     log = build_log(open_log)
     log.close()
     with open(segment_path(log, 30, ".log"), "r+b") as file:
         file.seek(-1, os.SEEK_END)
         file.write(b"\xff")
-    assert open_log(clean=True, validate_on_open=False, **SMALL_SEGMENTS).log_end_offset == 35
-    assert open_log(clean=True, validate_on_open=True, **SMALL_SEGMENTS).log_end_offset == 34
+    for validate in (False, True):
+        log = open_log(clean=True, validate_on_open=validate, **SMALL_SEGMENTS)
+        assert (log.log_end_offset, len(log.damaged_ranges())) == (35, validate)
 
 
 @pytest.mark.parametrize("recovery_point", [0, 35])
@@ -306,8 +307,6 @@ def test_checkpointed_offsets_are_clamped_to_log(open_log):
 @pytest.mark.parametrize("damage", ["empty", "flip", "version", "delete"])
 @pytest.mark.parametrize("clean", [True, False])
 def test_corrupt_producer_snapshots_fall_back_to_replay(open_log, damage, clean):
-    if clean and damage == "delete":
-        pytest.skip("as in Kafka, a clean shutdown without snapshots is treated as an upgrade with empty state")
     log = open_log(**SMALL_SEGMENTS)
     for sequence in range(0, 15, 5):
         append(log, 5, producer_id=4, producer_epoch=0, base_sequence=sequence)

@@ -125,18 +125,18 @@ def test_split_with_corrupt_transaction_index_recovers_both_parts(open_log, reco
     assert reopened_log.transactions.collect_aborted(0, reopened_log.log_end_offset) == [(1, 0), (3, OVERFLOW + 6)]
 
 
-def test_corruption_after_split_point_is_truncated_after_unclean_shutdown(open_log):
+def test_corruption_after_split_point_is_skipped_after_unclean_shutdown(open_log):
     log, _ = build_overflowed_log(open_log, [])
     corrupt = bytearray(batch_at(OVERFLOW + 6))
     corrupt[-1] ^= 1
     write(log, 0, [batch_at(0), batch_at(OVERFLOW + 5), bytes(corrupt), batch_at(OVERFLOW + 7)])
     write(log, 4 * OVERFLOW, [batch_at(4 * OVERFLOW)])
     reopened_log = open_log(**SMALL)
-    assert read_offsets(reopened_log) == [0, OVERFLOW + 5]
-    assert segment_base_offsets(reopened_log) == [0, OVERFLOW + 5]
+    assert read_offsets(reopened_log) == [0, OVERFLOW + 5, OVERFLOW + 7, 4 * OVERFLOW]
+    assert segment_base_offsets(reopened_log) == [0, OVERFLOW + 5, 4 * OVERFLOW]
 
 
-def test_corruption_before_overflow_is_truncated_after_clean_shutdown(open_log):
+def test_corruption_before_overflow_is_corrected_after_clean_shutdown(open_log):
     log, _ = build_overflowed_log(open_log, [])
     torn = bytearray(batch_at(1))
     torn[8:12] = bytes(4)
@@ -145,4 +145,4 @@ def test_corruption_before_overflow_is_truncated_after_clean_shutdown(open_log):
     write(log, 0, [struct.pack(">ii", 7, start)], ".index")
     write(log, 0, [struct.pack(">qi", NOW, 0)], ".timeindex")
     reopened_log = open_log(clean=True, validate_on_open=False, **SMALL)
-    assert read_offsets(reopened_log) == [0]
+    assert read_offsets(reopened_log) == [0, 1, OVERFLOW + 7]

@@ -84,7 +84,7 @@ def test_the_quarantine_is_bounded_but_keeps_the_newest_copy_and_originals(fs, t
         return [file.read_bytes() for file in sorted(tmp_path.glob("quarantine/*"))]
 
     assert save(9) == [b"9"]
-    assert save(0, 2, max_bytes=4) == [b"9", b"01"]
-    assert save(2, 4, max_bytes=4) == [b"9", b"01", b"23"]
-    assert save(4, 6, max_bytes=4) == [b"9", b"23", b"45"]
-    assert save(max_bytes=4) == [b"9", b"0123456789"]
+    assert save(0, 2, max_bytes=2) == [b"9", b"01"]
+    assert save(2, 4, max_bytes=2) == [b"9", b"01", b"23"]
+    assert save(4, 6, max_bytes=2) == [b"9", b"23", b"45"]
+    assert save(max_bytes=1) == [b"9", b"0123456789"]

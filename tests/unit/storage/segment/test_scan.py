@@ -12,8 +12,8 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.storage.log.producer_replay import replay_batch
 from odradek.storage.producers.snapshot import encode_snapshot
 from odradek.storage.producers.state import ProducerStateManager
-from odradek.storage.segment import scan as scan_module
-from odradek.storage.segment.scan import IndexBuilder, scan_segment
+from odradek.storage.segment import damage as damage_module
+from odradek.storage.segment.recovery import recover_segment
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress
 from tests.support.sim.logs import NOW, TP
@@ -80,7 +80,9 @@ def summarize_producers(producers: ProducerStateManager):
 
 def run_scan(fs, directory, data: bytes):
     (directory / "00000000000000000000.log").write_bytes(data)
-    segment = LogSegment(fs, str(directory), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=len(data))
+    segment = LogSegment(
+        fs, str(directory), 0, LogConfig(index_interval_bytes=500), created_ms=0, jitter_ms=0, log_size=len(data)
+    )
     producers, epochs, aborted, progress = ProducerStateManager(TP), [], [], LoadProgress()
 
     def on_batch(header, batch):
@@ -90,9 +92,7 @@ def run_scan(fs, directory, data: bytes):
         if completed is not None and completed.is_aborted:
             aborted.append(completed)
 
-    entries = IndexBuilder(segment.offset_index, segment.time_index, 500)
-    scan_result = scan_segment(segment.log, entries, on_batch, progress, latest_epoch=-1)
-    entries.write()
+    scan_result = recover_segment(segment, on_batch, progress, on_damage=lambda _: False)
     segment.release_files()
     return (
         (scan_result.valid_bytes, scan_result.next_offset, epochs, summarize_producers(producers), aborted),
@@ -104,7 +104,7 @@ def run_scan(fs, directory, data: bytes):
 @pytest.mark.parametrize("window_bytes", [1 << 20, 4096, HEADER_SIZE + 30])
 @pytest.mark.parametrize("seed", range(8))
 def test_scan_matches_reference(fs, tmp_path, monkeypatch, seed, window_bytes):
-    monkeypatch.setattr(scan_module, "WINDOW_BYTES", window_bytes)
+    monkeypatch.setattr(damage_module, "WINDOW_BYTES", window_bytes)
     rand = random.Random(seed)
     data = random_batches(rand, 200)
     result, scan_result, progress = run_scan(fs, tmp_path, data)
@@ -116,7 +116,7 @@ def test_scan_matches_reference(fs, tmp_path, monkeypatch, seed, window_bytes):
 @pytest.mark.parametrize("window_bytes", [1 << 20, 4096])
 @pytest.mark.parametrize("seed", range(12))
 def test_scan_stops_at_same_corruption_as_reference(fs, tmp_path, monkeypatch, seed, window_bytes):
-    monkeypatch.setattr(scan_module, "WINDOW_BYTES", window_bytes)
+    monkeypatch.setattr(damage_module, "WINDOW_BYTES", window_bytes)
     rand = random.Random(seed)
     data = bytearray(random_batches(rand, 60))
     kind = rand.choice(["flip", "cut", "zeros"])
@@ -138,7 +138,7 @@ def test_scan_stops_at_same_corruption_as_reference(fs, tmp_path, monkeypatch, s
 
 
 def test_batch_larger_than_window_is_checked_in_chunks(fs, tmp_path, monkeypatch):
-    monkeypatch.setattr(scan_module, "WINDOW_BYTES", 4096)
+    monkeypatch.setattr(damage_module, "WINDOW_BYTES", 4096)
     data = b""
     for offset, size in enumerate((10, 4096, 100_000, 50_001, 3)):
         batch = bytearray(build_batch([(None, bytes([offset]) * size, (), NOW)]))
@@ -162,5 +162,5 @@ def test_length_beyond_end_of_file_causes_no_reread(fs, tmp_path):
     data[8:12] = b"\x7f\xff\xff\xff"
     result, scan_result, progress = run_scan(fs, tmp_path, bytes(data))
     assert result[0] == 0
-    assert "torn" in scan_result.corruption
+    assert scan_result.corruption == "wrong length"
     assert progress.scanned_bytes == len(data)

@@ -115,7 +115,9 @@ def test_recovery_truncates_at_first_invalid_batch(fs, tmp_path, damage):
     )
     seen = []
     progress = LoadProgress()
-    result = recover_segment(reloaded, lambda header, batch: seen.append(header.base_offset), progress)
+    result = recover_segment(
+        reloaded, lambda header, batch: seen.append(header.base_offset), progress, on_damage=lambda _: False
+    )
     assert result.valid_bytes == expected * size
     assert result.next_offset == expected
     assert result.truncated_bytes == len(data) - expected * size
@@ -140,7 +142,7 @@ def test_zero_tail_is_padding_and_other_tail_is_corruption(fs, tmp_path, monkeyp
     reloaded = LogSegment(fs, str(tmp_path), 0, LogConfig(), created_ms=0, jitter_ms=0, log_size=size + len(tail))
     progress = LoadProgress()
     with caplog.at_level(logging.INFO):
-        result = recover_segment(reloaded, lambda header, batch: None, progress)
+        result = recover_segment(reloaded, lambda header, batch: None, progress, on_damage=lambda _: False)
     assert (result.valid_bytes, result.truncated_bytes, path.stat().st_size) == (size, len(tail), size)
     log_entries = [(line.levelno, line.getMessage().endswith("reason=unused space")) for line in caplog.records]
     if stray is None:

@@ -1,0 +1,235 @@
+"""Checking sealed segments for damage, and recording the damage that a check or recovery finds.
+
+Damaged bytes stay in their file, and reads skip them. A marker file in the quarantine makes the next startup find them
+again. Startup reads few other sealed segments, so the rest are untrusted until they are checked: reads verify the batch
+headers they rely on, and whatever could lose or expose records because of a wrong index waits for the check.
+
+See docs/design/adr/0020-non-destructive-recovery.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import CorruptSnapshot, StorageFailure
+from odradek.storage.log.state import LogState
+from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
+from odradek.storage.segment.damage import (
+    MAX_EPOCH,
+    MISSING_BATCHES,
+    UNUSED_SPACE,
+    WINDOW_BYTES,
+    DamagedRange,
+    iter_segment,
+)
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.log_file import BatchView, LogFile
+from odradek.storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX, TXN_INDEX_SUFFIX
+from odradek.storage.segment.quarantine import mark_damaged, quarantine
+from odradek.storage.segment.scan import IndexBuilder, SegmentScan
+from odradek.storage.segment.segment import LogSegment
+from odradek.storage.segment.snapshots import LogSnapshot
+from odradek.storage.segment.txn_check import TxnIndexChecker
+from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
+from odradek.storage.stats import LoadProgress
+
+MAX_INLINE_CHECK_BYTES: Final = 1 << 16
+"""A segment up to this size is checked in the calling thread, which costs about as much as loading its indexes."""
+_MAX_LOGGED_RANGES: Final = 20
+_RESTORED_BYTES: Final = 128  # covers the fields outside the CRC, and a whole transaction marker
+
+logger: Final = logging.getLogger(__name__)
+
+
+class SegmentCheck:
+    """A check of one sealed segment and its indexes. Create and apply it on the event loop thread.
+
+    Args:
+        state: The log.
+        segment: One of its sealed segments.
+        expects_no_gap: Whether offsets missing at the end of the segment count as damage.
+    """
+
+    def __init__(self, state: LogState, segment: LogSegment, *, expects_no_gap: bool = False) -> None:
+        self._state = state
+        self._segment = segment
+        self._snapshot = LogSnapshot(state, [segment])
+        self._log = LogFile(state.fs, segment.log.path, segment.log.size)
+        self._end_offset = min(state.segment_end_offset(segment), segment.base_offset + MAX_RELATIVE_OFFSET + 1)
+        self._expects_no_gap = (expects_no_gap or bool(segment.damage)) and not state.config.is_compact
+        self._index_builder = IndexBuilder(segment.offset_index, segment.time_index, segment.index_interval_bytes)
+        self._damage: list[DamagedRange] = []
+        self._has_valid_indexes = False
+        self._corrected_txns: list[AbortedTxn] | None = None
+        self._progress = LoadProgress()
+        self._steps = self._run()
+
+    @property
+    def checked_bytes(self) -> int:
+        """The number of bytes checked so far."""
+        return self._progress.scanned_bytes
+
+    def is_valid(self) -> bool:
+        """Return whether the segment is still part of the log. If not, discard the check and its errors."""
+        return not self._state.is_closed and self._snapshot.is_valid(self._state)
+
+    def run_step(self) -> bool:
+        """Check about 1 MiB and return whether more remains. Blocks, writes nothing, and may run in any thread.
+
+        Raises:
+            StorageFailure: A read failed.
+        """
+        try:
+            return next(self._steps, False)
+        except OSError as error:
+            raise StorageFailure(f"cannot check {self._log.path}: {error}", self._log.path) from error
+        finally:
+            self._log.close()
+
+    def _run(self) -> Iterator[bool]:
+        base_offset, stored = self._segment.base_offset, self._read(TXN_INDEX_SUFFIX)
+        txns = create_txn_checker(self._state.fs, self._snapshot.path, base_offset, decode_aborted_txns(stored))
+
+        def on_damage(damage: DamagedRange) -> bool:
+            self._damage.append(damage)
+            if damage.restored is None:
+                txns.on_damage(damage.first_offset, damage.end_offset or 0)
+            return True
+
+        items = self._verify_indexes(iter_segment(self._log, base_offset, self._end_offset))
+        scan = SegmentScan(items, self._index_builder, txns.on_batch, on_damage, self._progress, latest_epoch=MAX_EPOCH)
+        while scan.run(WINDOW_BYTES):
+            yield True
+        next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
+        if self._expects_no_gap and next_offset < self._end_offset:
+            on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
+        if encode_aborted_txns(txns.entries()) != stored:
+            self._corrected_txns = txns.entries()
+
+    def _read(self, extension: str) -> bytes:
+        try:
+            return self._state.fs.read_file(self._snapshot.segment_snapshots[0].path(extension))
+        except FileNotFoundError:
+            return b""
+
+    def _verify_indexes(self, items: Iterator[BatchView | DamagedRange]) -> Iterator[BatchView | DamagedRange]:
+        """Pass the items on, and find out whether each index entry matches a batch. Any density is valid."""
+        offset_index, time_index = self._read(INDEX_SUFFIX), self._read(TIME_INDEX_SUFFIX)
+        is_valid = not len(offset_index) % OFFSET_ENTRY.size and not len(time_index) % TIME_ENTRY.size
+        offset_entries = OFFSET_ENTRY.iter_unpack(offset_index if is_valid else b"")
+        time_entries = TIME_ENTRY.iter_unpack(time_index if is_valid else b"")
+        offset_entry, time_entry = next(offset_entries, None), next(time_entries, None)
+        base_offset, largest_timestamp, indexed_timestamp = self._segment.base_offset, -1, -1
+        for item in items:
+            yield item
+            if not isinstance(item, BatchView):
+                continue
+            if offset_entry is not None and offset_entry[1] == item.position:
+                is_valid = is_valid and item.base_offset <= base_offset + offset_entry[0] < self._end_offset
+                offset_entry = next(offset_entries, None)
+            is_newest = item.max_timestamp > largest_timestamp
+            if is_newest:
+                largest_timestamp = item.max_timestamp
+            if time_entry is not None and base_offset + time_entry[1] <= item.last_offset:
+                is_valid = is_valid and is_newest and time_entry[0] == largest_timestamp
+                indexed_timestamp, time_entry = time_entry[0], next(time_entries, None)
+        is_complete = offset_entry is None and time_entry is None and indexed_timestamp == largest_timestamp
+        self._has_valid_indexes = is_valid and is_complete
+
+    def apply(self) -> None:
+        """Record the result of the completed steps. Blocks on disk I/O only if something is damaged.
+
+        Raises:
+            StorageFailure: A write failed.
+        """
+        if self.is_valid():
+            self._state.with_storage_errors("check", self._apply)
+
+    def _apply(self) -> None:
+        state, segment = self._state, self._segment
+        for damage in self._damage:
+            if damage.restored is not None:
+                restore_batch(state, segment, damage)
+        record_damage(state, segment, [damage for damage in self._damage if damage.restored is None])
+        if not self._has_valid_indexes:
+            logger.warning("rebuilding indexes path=%s reason=they do not match the batches", segment.log.path)
+            segment.finish_index_rebuild(self._index_builder)
+            state.unsynced_files += segment.file_paths()
+        if self._corrected_txns is not None:
+            correct_txn_index(state, segment, self._corrected_txns)
+        if self._damage or not self._has_valid_indexes:
+            state.position_cache.clear()
+            state.segments.mark_used(segment)
+        segment.is_trusted = segment.is_checked = True
+        segment.is_check_requested = False
+
+    def run(self) -> None:
+        """Run all steps and apply the result. Blocks; may raise StorageFailure."""
+        while self.run_step():
+            pass
+        self.apply()
+
+
+def ensure_trusted(state: LogState, segments: Iterable[LogSegment]) -> bool:
+    """Return whether all `segments` are trusted. If not, a background check has been requested; try again after it."""
+    request_check, is_trusted, inline_bytes = state.stats.request_check, True, 0
+    for segment in segments:
+        if segment.is_trusted:
+            continue
+        inline_bytes += segment.size
+        if request_check is None or inline_bytes <= MAX_INLINE_CHECK_BYTES:
+            SegmentCheck(state, segment).run()
+        else:
+            segment.is_check_requested, is_trusted = True, False
+            request_check(state.tp)
+    return is_trusted
+
+
+def create_txn_checker(
+    fs: FileSystem, directory: str, base_offset: int, stored: Sequence[AbortedTxn]
+) -> TxnIndexChecker:
+    """Return a checker that starts from the producer snapshot at `base_offset`, if there is a valid one."""
+    producers = []
+    if base_offset:
+        with suppress(FileNotFoundError, CorruptSnapshot):
+            entries = decode_snapshot(fs.read_file(snapshot_path(directory, base_offset)))
+            producers = [(entry.producer_id, entry.current_txn_first_offset) for entry in entries]
+    return TxnIndexChecker(base_offset, stored, producers)
+
+
+def correct_txn_index(state: LogState, segment: LogSegment, entries: Sequence[AbortedTxn]) -> None:
+    """Replace the transaction index if it differs from `entries`."""
+    if segment.txn_index.replace(entries):
+        logger.warning("rebuilt index path=%s reason=it does not match the batches", segment.txn_index.path)
+        state.is_dir_dirty = True
+
+
+def restore_batch(state: LogState, segment: LogSegment, damage: DamagedRange) -> None:
+    """Overwrite the wrong bytes of a batch whose content is known, after saving them."""
+    assert damage.restored is not None
+    data, position = damage.restored.data()[:_RESTORED_BYTES], damage.position
+    if segment.log.read(position, len(data)) == bytes(data):
+        return  # a concurrent check has restored it
+    quarantine(state.fs, segment.log.path, position, position + len(data), max_bytes=state.config.quarantine_bytes)
+    file = segment.log.open()
+    file.write_at(data, position)
+    file.sync()
+    logger.error("restored damaged batch path=%s %s", segment.log.path, damage.describe())
+    state.stats.restored_batches += 1
+
+
+def record_damage(state: LogState, segment: LogSegment, ranges: Sequence[DamagedRange]) -> None:
+    """Make reads skip `ranges`, which are all of the segment's, and report them."""
+    segment.log.holes = tuple([(damage.position, damage.end_position) for damage in ranges if damage.size])
+    segment.damage = tuple(
+        [damage for damage in ranges if damage.reason != UNUSED_SPACE or damage.first_offset != damage.end_offset]
+    )
+    if segment.damage:
+        state.stats.damaged_partitions.add(state.tp)
+        for damage in segment.damage[:_MAX_LOGGED_RANGES]:
+            logger.error("log is damaged partition=%s path=%s %s", state.tp, segment.log.path, damage.describe())
+        mark_damaged(state.fs, state.path, segment.base_offset)

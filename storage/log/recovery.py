@@ -1,0 +1,194 @@
+"""The decision, for each damaged range that startup finds, to keep it in place or to truncate the log there.
+
+A log is truncated only where nothing shows that the data was flushed, and the damage is either what an interrupted
+write leaves or has nothing intact after it. Truncated bytes are first saved to the quarantine.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from odradek.config.views import LONG_MAX
+from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
+from odradek.protocol.records.errors import RecordsError
+from odradek.storage.errors import CorruptRecord
+from odradek.storage.log.integrity import record_damage, restore_batch
+from odradek.storage.log.state import LogState
+from odradek.storage.segment.damage import (
+    MAX_EPOCH,
+    MISSING_BATCHES,
+    SECTOR_BYTES,
+    UNUSED_SPACE,
+    DamagedRange,
+    find_trailing_zeros,
+    is_torn_write,
+    iter_segment,
+)
+from odradek.storage.segment.log_file import BatchCallback, BatchView
+from odradek.storage.segment.quarantine import mark_damaged, move_to_quarantine, quarantine
+from odradek.storage.segment.recovery import recover_segment
+from odradek.storage.segment.scan import SegmentScanResult
+from odradek.storage.segment.segment import LogSegment
+from odradek.storage.stats import LoadProgress
+
+logger = logging.getLogger(__name__)
+
+
+class FlushEvidence(NamedTuple):
+    """What the files of a log directory show about how much of a log was flushed."""
+
+    had_clean_shutdown: bool
+    flushed_offset: int
+    """Damage below this offset is not caused by the last shutdown."""
+    min_end_offset: int
+    """The log had been flushed up to here even if its files now end earlier. Needs stronger evidence."""
+    likely_end_offset: int
+    """The highest log end offset that was recorded."""
+    damaged_segments: Collection[int]
+    """Base offsets of the segments in which damage was kept before."""
+
+
+class SegmentRecovery:
+    """The recovery of one segment during loading.
+
+    Args:
+        state: The log.
+        segment: The segment to recover.
+        evidence: What is known to have been flushed.
+        on_lost: Called in log order with the first and end offset of each unreadable range that is kept.
+    """
+
+    def __init__(
+        self, state: LogState, segment: LogSegment, evidence: FlushEvidence, on_lost: Callable[[int, int], None]
+    ) -> None:
+        self._state = state
+        self._segment = segment
+        self._evidence = evidence
+        self._on_lost = on_lost
+        next_segment = state.segments.next_segment(segment)
+        self._end_offset = None if next_segment is None else next_segment.base_offset
+        self._is_flushed = (
+            evidence.had_clean_shutdown
+            or segment.base_offset in evidence.damaged_segments
+            or (self._end_offset is not None and self._end_offset <= evidence.flushed_offset)
+        )
+        self._kept: list[DamagedRange] = []
+        self._zeros_position = -1
+
+    def run(self, on_batch: BatchCallback, progress: LoadProgress, *, latest_epoch: int) -> SegmentScanResult:
+        """Recover the segment; see `recover_segment`. Raises CorruptRecord if the log end cannot be established."""
+        state, segment, evidence = self._state, self._segment, self._evidence
+        is_epoch_known = evidence.had_clean_shutdown and state.epochs.latest_epoch >= 0
+        items = iter_segment(
+            segment.log,
+            segment.base_offset,
+            self._end_offset,
+            max_epoch=state.epochs.latest_epoch if is_epoch_known else MAX_EPOCH,
+            likely_end_offset=evidence.likely_end_offset if self._end_offset is None else -1,
+        )
+        result = recover_segment(
+            segment, on_batch, progress, latest_epoch=latest_epoch, items=items, on_damage=self._on_damage
+        )
+        next_offset = max([result.next_offset, *[damage.end_offset or 0 for damage in self._kept]])
+        expects_no_gap = segment.base_offset in evidence.damaged_segments and not state.config.is_compact
+        if segment is state.segments.active and next_offset < evidence.min_end_offset:
+            self._keep(DamagedRange(segment.size, 0, next_offset, evidence.likely_end_offset, MISSING_BATCHES))
+            next_offset = evidence.likely_end_offset
+        elif self._end_offset is not None and next_offset < self._end_offset and expects_no_gap:
+            self._keep(DamagedRange(segment.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
+        if self._kept:
+            segment.log.open().sync()  # the next startup regards all of a damaged segment as flushed
+        record_damage(state, segment, self._kept)
+        segment.is_trusted = True
+        return result._replace(next_offset=next_offset)
+
+    def _on_damage(self, damage: DamagedRange) -> bool:
+        """Return True to keep the range, or prepare the truncation and return False."""
+        if self._zeros_position < 0:
+            self._zeros_position = find_trailing_zeros(self._segment.log)
+        is_tail = damage.end_position >= self._zeros_position
+        if damage.reason == UNUSED_SPACE and self._kept and self._kept[-1].end_position == damage.position:
+            self._kept[-1] = self._kept[-1]._replace(size=self._kept[-1].size + damage.size, header=None)
+            self._on_lost(damage.first_offset, self._kept[-1].end_offset or 0)
+            return True
+        if not self._should_keep(damage, is_tail=is_tail):
+            self._save_truncated_data(damage)
+            return False
+        if damage.restored is not None:
+            restore_batch(self._state, self._segment, damage)
+        elif damage.end_offset is None:
+            self._keep(damage._replace(end_offset=self._find_log_end(damage)))
+        else:
+            self._keep(damage)
+        return True
+
+    def _keep(self, damage: DamagedRange) -> None:
+        self._kept.append(damage)
+        if damage.may_hold_marker:
+            self._on_lost(damage.first_offset, damage.end_offset or 0)
+
+    def _should_keep(self, damage: DamagedRange, *, is_tail: bool) -> bool:
+        evidence, config = self._evidence, self._state.config
+        if damage.reason == UNUSED_SPACE:
+            return damage.first_offset != self._end_offset and (
+                damage.first_offset < evidence.min_end_offset or (self._is_flushed and self._end_offset is not None)
+            )
+        if damage.first_offset < evidence.flushed_offset:
+            return True
+        if evidence.had_clean_shutdown and is_tail and 0 < evidence.flushed_offset == damage.first_offset:
+            return damage.header is not None  # otherwise these bytes follow the end of the log
+        if self._is_flushed:
+            return True
+        if is_torn_write(self._segment.log, damage):
+            return False
+        # Flushes for producers are not checkpointed immediately, so even the last batch may have been flushed.
+        has_flush_policy = config.flush_on_append or min(config.flush_messages, config.flush_ms) < LONG_MAX
+        return has_flush_policy or not is_tail or self._end_offset is not None
+
+    def _find_log_end(self, damage: DamagedRange) -> int:
+        """Return the offset after damage at the end of the log."""
+        end_offset, header, log = self._evidence.likely_end_offset, damage.header, self._segment.log
+        if header is not None and not (self._evidence.had_clean_shutdown and end_offset > damage.first_offset):
+            count = header.last_offset_delta + 1
+            with suppress(RecordsError):  # the record count is right if the records can be parsed with it
+                records = BatchView(log.read(damage.position, damage.size)).records(MAX_DECOMPRESSED_BYTES)
+                count = sum(1 for _ in records)
+            end_offset = max(end_offset, damage.first_offset + count)
+        if end_offset <= damage.first_offset:
+            mark_damaged(self._state.fs, self._state.path, self._segment.base_offset)
+            raise CorruptRecord(f"cannot establish the log end offset: path={log.path} {damage.describe()}")
+        return end_offset
+
+    def _save_truncated_data(self, damage: DamagedRange) -> None:
+        state, log = self._state, self._segment.log
+        if damage.reason != UNUSED_SPACE:
+            end = min(log.size, self._zeros_position + SECTOR_BYTES)  # a batch may end in zeros
+            try:
+                path = quarantine(state.fs, log.path, damage.position, end, max_bytes=state.config.quarantine_bytes)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                raise CorruptRecord(
+                    f"no space to save the end of the log: path={log.path} {damage.describe()}"
+                ) from error
+            logger.warning("saved unflushed data path=%s copy=%s %s", log.path, path, damage.describe())
+        if damage.first_offset != self._end_offset:
+            # Before the truncation. In the other order, a crash in between would leave valid segments with a gap
+            # between them, which the next recovery could not detect.
+            quarantine_segments_after(state, self._segment.base_offset, saved_bytes=log.size - damage.position)
+
+
+def quarantine_segments_after(state: LogState, base_offset: int, *, saved_bytes: int = 0) -> None:
+    """Durably move the segments above `base_offset` to the quarantine, where `saved_bytes` were just added."""
+    segments = [segment for segment in state.segments if segment.base_offset > base_offset]
+    paths = [segment.log.path for segment in segments if segment.size]
+    move_to_quarantine(state.fs, paths, max_bytes=state.config.quarantine_bytes + saved_bytes)
+    for segment in segments:
+        state.segments.remove(segment)
+        segment.unlink()
+    if segments:
+        state.fs.sync_dir(state.path)

@@ -1,0 +1,73 @@
+"""Verification of a transaction index, which has no checksum, against the batches of its segment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from odradek.protocol.records.batch import BatchHeader
+from odradek.protocol.records.control import parse_marker
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.storage.segment.txn_index import AbortedTxn
+
+
+class TxnIndexChecker:
+    """Derives a segment's aborted transactions, keeping each stored entry that the batches do not contradict.
+
+    A stored first offset may be lower than that of the first batch, which compaction or retention may have removed.
+
+    Args:
+        base_offset: Base offset of the segment.
+        stored: The entries of the index.
+        producers: (producer ID, first offset of its ongoing transaction or -1) at the base offset, as far as known.
+    """
+
+    def __init__(self, base_offset: int, stored: Sequence[AbortedTxn], producers: Iterable[tuple[int, int]]) -> None:
+        self._unmatched = {(txn.producer_id, txn.last_offset): txn for txn in stored}
+        ordered = sorted(producers, key=lambda producer: producer[1])
+        self._ongoing = {producer_id: offset for producer_id, offset in ordered if offset >= 0}  # ascending
+        self._min_first_offsets = {producer_id: base_offset for producer_id, offset in ordered if offset < 0}
+        self._entries: list[AbortedTxn] = []
+        self._has_missing_entries = False
+
+    def on_batch(self, header: BatchHeader, batch: memoryview) -> None:
+        """Track an intact batch. The arguments are those of a `BatchCallback`."""
+        producer_id, offset = header.producer_id, header.base_offset
+        if not header.is_transactional:
+            return
+        if not header.is_control:
+            self._ongoing.setdefault(producer_id, offset)
+            return
+        first_offset = self._ongoing.pop(producer_id, offset)
+        with suppress(InvalidBatch):
+            marker = parse_marker(batch, 0, header)
+            if marker is not None and marker.is_abort:
+                self._on_abort(producer_id, first_offset, offset)
+        self._min_first_offsets[producer_id] = offset + 1
+
+    def _on_abort(self, producer_id: int, first_offset: int, offset: int) -> None:
+        stable_offset = next(iter(self._ongoing.values()), offset + 1)
+        stored = self._unmatched.pop((producer_id, offset), None)
+        if stored is not None:
+            if self._min_first_offsets.get(producer_id, 0) <= stored.first_offset <= first_offset:
+                first_offset = stored.first_offset
+            stable_offset = min(stable_offset, stored.last_stable_offset)
+        if first_offset < offset:
+            self._has_missing_entries |= stored is None
+            self._entries.append(AbortedTxn(producer_id, first_offset, offset, stable_offset))
+
+    def on_damage(self, first_offset: int, end_offset: int) -> None:
+        """Accept the stored entries for offsets that are unreadable and may have held any transaction's marker.
+
+        Args:
+            first_offset: First unreadable offset.
+            end_offset: The offset after the unreadable ones.
+        """
+        lost = [key for key in self._unmatched if first_offset <= key[1] < end_offset]
+        self._entries += [self._unmatched.pop(key) for key in lost]
+        self._ongoing.clear()
+
+    def entries(self) -> list[AbortedTxn]:
+        """Return the correct entries. One without a marker is kept unless a marker also lacks its entry."""
+        unmatched = () if self._has_missing_entries else self._unmatched.values()
+        return sorted([*self._entries, *unmatched], key=lambda txn: txn.last_offset)

@@ -1,0 +1,253 @@
+"""Loading, reading and maintaining damaged logs."""
+
+import errno
+import shutil
+from pathlib import Path
+
+import pytest
+
+from odradek.config.views import LogConfig
+from odradek.storage.errors import CheckPending, CorruptRecord
+from odradek.storage.log.copier import LogCopier
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.stats import StorageStats
+from tests.support.corruption import batch_positions, flip_bits
+from tests.support.sim.faulty_fs import FaultyFS
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    append,
+    append_marker,
+    batch,
+    fill,
+    read_all,
+    read_base_offsets,
+    run_retention,
+)
+
+SIZE = len(batch())
+CONFIG = {"segment_bytes": 10 * SIZE, "index_interval_bytes": 2 * SIZE}
+FLUSHED = {"recovery_point": 25, "high_watermark": 25}
+BASE_OFFSET, LENGTH, EPOCH, MAGIC, DELTA, COUNT, VALUE = 7, 10, 13, 16, 25, 59, 80
+any_shutdown = pytest.mark.parametrize("clean", [True, False])
+
+
+@pytest.fixture
+def fs():
+    return FaultyFS()
+
+
+@pytest.fixture
+def file(tmp_path):
+    return lambda base_offset, suffix="log": tmp_path / "t-0" / f"{base_offset:020}.{suffix}"
+
+
+@pytest.fixture
+def original(open_log):
+    """Write 25 batches to the segments 0, 10 and 20, and return them."""
+    log = open_log(**CONFIG)
+    fill(log, range(NOW, NOW + 25))
+    content = read_all(log)
+    log.close()
+    return content
+
+
+def overwrite(path, position, data):
+    with path.open("r+b") as stream:
+        stream.seek(position)
+        stream.write(data)
+
+
+def saved(log):
+    return b"".join(path.read_bytes() for path in sorted(Path(log.path).glob("quarantine/*.saved")))
+
+
+def assert_only_lost(log, *lost):
+    log.advance_high_watermark(log.log_end_offset)
+    intact = [offset for offset in range(25) if offset not in lost]
+    assert read_base_offsets(log, max_bytes=1) == read_base_offsets(log) == intact
+    assert [log.offset_for_timestamp(NOW + offset, max_offset=25).offset for offset in intact] == intact
+    assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(lost[0], lost[-1] + 1)]
+    assert log.log_end_offset == 25
+
+
+@any_shutdown
+@pytest.mark.parametrize("offset", [14, 19, 20, 22, 24])
+def test_flushed_damage_is_kept_and_skipped_across_restarts(open_log, original, file, clean, offset):
+    path = file(offset // 10 * 10)
+    content = flip_bits(path, offset % 10 * SIZE + VALUE).read_bytes()
+    file(10, "index").unlink()
+    log = open_log(clean=clean, **FLUSHED, **CONFIG)
+    assert_only_lost(log, offset)
+    log.close_without_flush()
+    assert_only_lost(open_log(**CONFIG), offset)  # without any checkpoint
+    assert path.read_bytes() == content
+
+
+@any_shutdown
+@pytest.mark.parametrize("tail", [b"", b"\0\0\0\0\0\0\0\x17", bytes(2 * SIZE), b"\xff" * 2 * SIZE], ids=len)
+def test_offsets_of_a_destroyed_tail_are_not_reused(open_log, original, file, clean, tail):
+    file(20).write_bytes(original[20 * SIZE : 23 * SIZE] + tail)
+    for _ in range(2):
+        log = open_log(clean=clean, validate_on_open=False, **FLUSHED, **CONFIG)
+        assert_only_lost(log, 23, 24)
+        log.close()
+
+
+@pytest.mark.parametrize("field", [BASE_OFFSET, 2, LENGTH, EPOCH, MAGIC])
+@pytest.mark.parametrize("index", [0, 2, 4])
+def test_fields_outside_the_crc_are_restored(open_log, original, file, field, index):
+    content = flip_bits(file(20), index * SIZE + field).read_bytes()
+    log = open_log(clean=True, **FLUSHED, **CONFIG)
+    assert (read_all(log), log.damaged_ranges(), log.epoch_entries()) == (original, [], [(0, 0)])
+    assert saved(log) == content[index * SIZE :][:SIZE]
+
+
+@pytest.mark.parametrize("field", [DELTA, COUNT, VALUE])
+def test_last_batch_flushed_for_a_producer_is_kept_before_any_checkpoint(open_log, original, file, field):
+    flip_bits(file(20), 4 * SIZE + field)
+    assert_only_lost(open_log(flush_messages=1, **CONFIG), 24)
+
+
+@pytest.mark.parametrize("evidence", [{"recovery_point": None}, {"flush_messages": 1}])
+def test_high_watermark_stands_in_for_the_recovery_point(open_log, original, file, evidence):
+    overwrite(file(10), 4 * SIZE, bytes(SIZE))
+    assert_only_lost(open_log(high_watermark=25, **evidence, **CONFIG), 14)
+
+
+def test_unflushed_data_after_a_lost_write_is_saved_before_it_is_truncated(open_log, original, file, fs, tmp_path):
+    overwrite(file(10), 4 * SIZE, bytes(SIZE))
+    fs.inject_fault("write", tmp_path, ".saved", code=errno.ENOSPC)
+    with pytest.raises(CorruptRecord, match="no space"):
+        open_log(**CONFIG)
+    fs.faults.clear()
+    log = open_log(quarantine_bytes=0, **CONFIG)
+    assert (log.log_end_offset, log.segment_count, log.damaged_ranges()) == (14, 2, [])
+    assert saved(log) == bytes(SIZE) + original[15 * SIZE :]
+    log.delete()
+    assert not Path(log.path).exists()
+
+
+@any_shutdown
+def test_impossible_log_start_offset_destroys_nothing(open_log, original, clean):
+    log = open_log(clean=clean, log_start_offset=95, **FLUSHED, **CONFIG)
+    assert (read_all(log) if clean else saved(log)) == original
+
+
+@pytest.mark.parametrize(
+    ("suffix", "position"),
+    [*(("log", 4 * SIZE + field) for field in (BASE_OFFSET, LENGTH, MAGIC)), *(("index", at) for at in (3, 4, 7))],
+)
+def test_reads_detect_wrong_headers_and_index_entries_in_sealed_segments(open_log, original, file, suffix, position):
+    flip_bits(file(10, suffix), position)
+    log = open_log(clean=True, **FLUSHED, **CONFIG)
+    for offset in (15, 12, 13, 14):
+        assert read_all(log, offset, max_bytes=1) == original[offset * SIZE :]
+
+
+def test_checks_of_an_intact_log_change_nothing(open_log, original, caplog):
+    log = open_log(clean=True, **FLUSHED, index_interval_bytes=1)
+    for check in log.plan_checks(lambda segment: True):
+        check.run()
+    assert not caplog.records
+
+
+def test_damaged_timestamp_does_not_expire_a_segment(open_log, original, file):
+    file(0, "timeindex").write_bytes((NOW - 5000).to_bytes(8, "big") + bytes(4))
+    log = open_log(clean=True, retention_ms=1000, **FLUSHED, **CONFIG)
+    assert (run_retention(log, NOW), run_retention(log, NOW + 1010)) == (0, 1)
+
+
+@pytest.mark.parametrize("position", [4 * SIZE + VALUE, 4 * SIZE + 6, 9 * SIZE + 6])
+def test_damaged_swap_file_replaces_nothing(open_log, original, file, position):
+    flip_bits(Path(shutil.copy(file(0), file(0, "log.swap"))), position)
+    assert read_all(open_log(clean=True, **FLUSHED, **CONFIG)) == original
+
+
+@pytest.mark.parametrize("field", [6, LENGTH, VALUE])
+def test_move_copies_every_batch_or_fails(open_log, original, file, fs, clock, rng, tmp_path, field):
+    flip_bits(file(10), 9 * SIZE + field)
+    future = PartitionLog.open(fs, clock, rng, str(tmp_path / "future"), TP, LogConfig())
+    copier = LogCopier(open_log(clean=True, **FLUSHED, **CONFIG), future)
+
+    def copy():
+        for _ in range(10):
+            step = copier.plan(1 << 20)
+            while step.run_chunk():
+                pass
+            copier.on_step_completed(step)
+
+    if field == VALUE:
+        with pytest.raises(CorruptRecord, match="offsets=19-19"):
+            copy()
+    else:
+        copy()
+        assert read_all(future) == original
+
+
+def test_scheduled_delivery_continues_after_damage(open_scheduled_log, original, file):
+    flip_bits(file(20), SIZE + 36)  # the max timestamp
+    log = open_scheduled_log(clean=True, delivery_clock_uncertainty_ms=0, **FLUSHED, **CONFIG)
+    log.delivery.advance(NOW + 23)
+    assert log.delivery.watermark == 24
+
+
+# --- transactions ---
+
+
+def write_transactions(open_log, *, is_sealed, value=b"v"):
+    """Write a committed (offsets 0-1), an aborted (2-3), a committed (4-5) and an open transaction (6)."""
+    log = open_log()
+    for sequence, is_abort in enumerate((False, True, False, None)):
+        append(log, value=value, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+        if is_abort is not None:
+            append_marker(log, 8, is_abort=is_abort)
+    if is_sealed:
+        log.roll()
+    log.close()
+
+
+def aborted_at(log, offset):
+    result = log.read(offset, max_bytes=1, max_offset=7, min_one_batch=True)
+    try:
+        return log.transactions.collect_aborted_for_fetch(offset, result)
+    finally:
+        result.region.release()
+
+
+@any_shutdown
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize("lost_files", ["none", "*index", "*.snapshot"])
+@pytest.mark.parametrize("damage", [(69, b"\1"), (0, b"\xff" * 78)], ids=["type", "all"])
+def test_damaged_abort_marker_exposes_nothing(open_log, file, clean, is_sealed, lost_files, damage):
+    write_transactions(open_log, is_sealed=is_sealed)
+    overwrite(file(0), batch_positions(file(0).read_bytes())[3] + damage[0], damage[1])
+    for path in list(file(0).parent.glob(lost_files)):
+        path.unlink()
+    for _ in range(2):
+        log = open_log(clean=clean, recovery_point=7, high_watermark=7)
+        assert [aborted_at(log, offset) for offset in (0, 2, 4)] == [[], [(8, 2)], []]
+        assert aborted_at(log, 3) == ([] if damage[0] == 0 else [(8, 2)])
+        assert log.last_stable_offset == 6
+        log.close()
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize(("position", "mask"), [(9, 1), (17, 2), (25, 4)])
+def test_damaged_transaction_index_is_corrected(open_log, file, is_sealed, position, mask):
+    write_transactions(open_log, is_sealed=is_sealed)
+    flip_bits(file(0, "txnindex"), position, mask)
+    log = open_log(clean=True, high_watermark=7)
+    assert [aborted_at(log, offset) for offset in (0, 2, 4)] == [[], [(8, 2)], []]
+
+
+def test_fetch_and_compaction_wait_for_the_check_of_a_large_segment(open_log):
+    write_transactions(open_log, is_sealed=True, value=b"v" * 20_000)
+    stats, requests = StorageStats(), []
+    stats.request_check = requests.append
+    log = open_log(clean=True, high_watermark=7, stats=stats)
+    for operation in (lambda: aborted_at(log, 2), lambda: log.compaction.compute_dirty_range(None, NOW)):
+        with pytest.raises(CheckPending):
+            operation()
+    next(log.plan_checks(lambda segment: segment.is_check_requested)).run()
+    assert (aborted_at(log, 2), requests) == ([(8, 2)], [TP, TP])
