@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Callable, Mapping
+from threading import RLock
 from typing import NamedTuple
 
 from odradek.protocol.uuids import random_uuid
@@ -65,12 +66,14 @@ class LogDir:
 
     __slots__ = (
         "_are_properties_persisted",
+        "_checkpoint_lock",
         "_fs",
         "_handle",
         "_has_started_loading",
         "_last_checkpoints",
         "_lock",
         "_opened_log_kinds",
+        "_stored_checkpoints",
         "_unloaded_log_kinds",
         "failure",
         "had_clean_shutdown",
@@ -94,6 +97,8 @@ class LogDir:
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
         self.unreadable_checkpoints: set[str] = set()  # file names
+        self._stored_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # as read at startup or written since
+        self._checkpoint_lock = RLock()
         self._lock: DirLock | None = None
         self._handle: DirHandle | None = None  # held as long as the lock
         self._last_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # by file name; avoids redundant writes
@@ -282,7 +287,8 @@ class LogDir:
         """Return the offsets in a checkpoint file. An unreadable file is logged and treated as empty."""
         path = os.path.join(self.path, name)
         try:
-            return read_offsets(self._fs, path)
+            offsets = self._stored_checkpoints[name] = read_offsets(self._fs, path)
+            return offsets
         except CorruptCheckpoint as error:
             logger.warning("ignoring corrupt checkpoint path=%s reason=%s", path, error.reason)
         except OSError as error:
@@ -304,8 +310,21 @@ class LogDir:
             return
         path = os.path.join(self.path, name)
         self.ensure_present()  # If the disk was unmounted, the checkpoint must not be written to the empty mount point.
-        self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
-        self._last_checkpoints[name] = snapshot
+        with self._checkpoint_lock:
+            self._stored_checkpoints[name] = self._stored_checkpoints.get(name, {}) | snapshot
+            self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
+            self._last_checkpoints[name] = self._stored_checkpoints[name] = snapshot
+
+    def has_checkpointed_offset(self, tp: TopicPartition) -> bool:
+        """Return whether a checkpoint file has, or is about to have, an offset above 0 for `tp`."""
+        return any(offsets.get(tp) for offsets in list(self._stored_checkpoints.values()))
+
+    def retain_checkpoint_entries(self, has_log: Callable[[TopicPartition], bool]) -> None:
+        """Durably remove the entries that `has_log` rejects. Blocks and raises like `write_checkpoint`."""
+        with self._checkpoint_lock:
+            for name, offsets in list(self._stored_checkpoints.items()):
+                if not all(map(has_log, offsets)):
+                    self.write_checkpoint(name, {tp: offset for tp, offset in offsets.items() if has_log(tp)})
 
     def may_have_checkpoint_entry(self, tp: TopicPartition) -> bool:
         """Return whether a checkpoint file may contain an entry for the partition, possibly a stale one.

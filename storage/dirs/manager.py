@@ -419,6 +419,10 @@ class LogManager:
                 if not is_new_path:
                     self._check_exact_name(path)
                 log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
+                if log_dir.has_checkpointed_offset(
+                    tp
+                ):  # after a crash, a deleted log's offsets would apply to this one
+                    log_dir.retain_checkpoint_entries(lambda other: other in self.logs or other in self.future_logs)
                 log = self._log_factory.create(path, tp, config, topic_id)
             except StorageFailure as failure:
                 if failure.path is None:  # a name collision, which is not a fault of the directory

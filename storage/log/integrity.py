@@ -51,7 +51,7 @@ class SegmentCheck:
     Args:
         state: The log.
         segment: One of its sealed segments.
-        expects_no_gap: Whether offsets missing at the end of the segment count as damage.
+        expects_no_gap: Whether offsets missing at the end of the segment count as damage even if the indexes match.
     """
 
     def __init__(self, state: LogState, segment: LogSegment, *, expects_no_gap: bool = False) -> None:
@@ -60,7 +60,7 @@ class SegmentCheck:
         self._snapshot = LogSnapshot(state, [segment])
         self._log = LogFile(state.fs, segment.log.path, segment.log.size)
         self._end_offset = min(state.segment_end_offset(segment), segment.base_offset + MAX_RELATIVE_OFFSET + 1)
-        self._expects_no_gap = (expects_no_gap or bool(segment.damage)) and not state.config.is_compact
+        self._expects_no_gap = expects_no_gap or bool(segment.damage)
         self._index_builder = IndexBuilder(segment.offset_index, segment.time_index, segment.index_interval_bytes)
         self._damage: list[DamagedRange] = []
         self._has_valid_indexes = False
@@ -105,7 +105,8 @@ class SegmentCheck:
         while scan.run(WINDOW_BYTES):
             yield True
         next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
-        if self._expects_no_gap and next_offset < self._end_offset:
+        is_gap_damage = (self._expects_no_gap or not self._has_valid_indexes) and not self._state.config.is_compact
+        if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
         if encode_aborted_txns(txns.entries()) != stored:
             self._corrected_txns = txns.entries()

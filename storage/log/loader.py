@@ -273,8 +273,9 @@ def _collect_evidence(
     """Combine the recorded offsets. Checkpoints have no checksum, so no single one can raise the log end offset."""
     recovery_point, high_watermark, config = parameters.recovery_point, parameters.high_watermark, state.config
     if parameters.had_clean_shutdown:  # all three were written at the log end, and the snapshot's is a file name
-        snapshot_offset = max(snapshot_offsets, default=0)
-        end_offset = max(snapshot_offset, min(recovery_point, high_watermark))
+        end_offset = max(snapshot_offsets, default=0)
+        if end_offset <= max(state.segments.base_offsets(), default=0):  # a roll may have written this snapshot
+            end_offset = max(end_offset, min(recovery_point, high_watermark))
         likely_offset = end_offset or max(recovery_point, high_watermark)
         return FlushEvidence(True, likely_offset, end_offset, likely_offset, damaged_segments)
     likely_offset = max(recovery_point, high_watermark)

@@ -122,6 +122,7 @@ class PartitionLog:
             config: Log config.
             topic_id: Expected topic ID, or None to accept the stored one.
             recovery_point: Checkpointed offset below which the log is known to be flushed.
+                None if the checkpoint is corrupt.
             log_start_offset: Checkpointed log start offset.
             high_watermark: Checkpointed high watermark.
             clean: Whether the last shutdown was clean, so that recovery can be skipped.

@@ -13,6 +13,7 @@ from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.snapshot import MetadataRetention, SnapshotFile, SnapshotId, snapshot_deletion_reason
+from tests.support.corruption import flip_bits
 from tests.support.partition_host import ManualClock
 from tests.unit.broker.conftest import Node
 
@@ -195,3 +196,20 @@ async def test_gap_between_snapshot_and_log_start_is_rejected(node: Node, tmp_pa
     (node.log_path / first).write_bytes(content)
     with pytest.raises(CorruptMetadata, match="but its snapshot ends at offset"):
         node.open_log().load()
+
+
+async def test_damaged_snapshot_does_not_replace_older_metadata(node: Node) -> None:
+    node.clock = ManualClock()
+    node.segment_bytes = 4_000
+    node.snapshot_policy = SnapshotPolicy(max_bytes=5_000, retention=ZERO_RETENTION)
+    controller = await node.start()
+    await churn_topics(controller, 20)
+    snapshots = file_names(node, ".checkpoint")
+    flip_bits(node.log_path / snapshots[-1], -200)
+    await run_maintenance(controller)
+    assert file_names(node, ".checkpoint") == snapshots[-2:]
+    expected = controller.image
+    await controller.close()
+    controller = await node.start()
+    assert is_equivalent(controller.image, expected)
+    await controller.close()

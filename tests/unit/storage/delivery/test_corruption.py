@@ -224,19 +224,16 @@ def test_time_index_skips_past_corruption(open_scheduled_log, reopen_scheduled_l
     assert delivery_state(log) == (8, LATEST) and not log.delivery.has_read_error
 
 
-def test_unreachable_index_entry_still_releases_earlier_batches(open_scheduled_log, reopen_scheduled_log):
+def test_corrupt_index_entry_and_length_are_corrected_before_delivery(open_scheduled_log):
     log = open_scheduled_log(segment_bytes=200 * BATCH_SIZE, index_interval_bytes=20 * BATCH_SIZE)
     fill(log, [DUE + i for i in range(150)] + [LATEST])
     segment = log._state.segments.active
-    time, offset = segment.time_index.lookup(DUE + 149)
-    position = segment.offset_index.lookup(offset - 1)
     log.close()
     overwrite(segment_path(log, "timeindex"), (segment.time_index.file.count - 2) * 12, TIME_ENTRY.pack(DUE + 149, 149))
-    corrupt_offset = position // BATCH_SIZE + 3
-    log = open_scheduled_log(clean=True, validate_on_open=False, high_watermark=151, segment_bytes=200 * BATCH_SIZE)
-    overwrite(segment_path(log, "log"), corrupt_offset * BATCH_SIZE + 8, bytes(4))
+    overwrite(segment_path(log, "log"), 129 * BATCH_SIZE + 8, bytes(4))
+    log = open_scheduled_log(clean=True, high_watermark=151, segment_bytes=200 * BATCH_SIZE)
     search_until_caught_up(log, LATER)
-    assert time < DUE + 149 and log.delivery.watermark == corrupt_offset
+    assert visible_offsets(log) == list(range(150))
 
 
 @pytest.mark.parametrize("is_searched", [False, True], ids=["advance", "search"])

@@ -1,5 +1,6 @@
 """Tests for LogManager: directory validation, log creation and deletion, checkpoints and shutdown."""
 
+import errno
 import os
 import shutil
 from contextlib import nullcontext
@@ -14,6 +15,7 @@ from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs, NoUsable
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import DirLocked, InconsistentTopicId, StorageError, StorageFailure
 from odradek.storage.types import TopicPartition
+from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import append
 
 CONFIG = LogConfig()
@@ -422,3 +424,25 @@ def test_closing_threads_do_not_modify_shared_page_cache_budget(start_manager, t
     before = (budget.size_bytes, budget.dropped_bytes)
     closer.run_worker()
     assert log.is_closed and (budget.size_bytes, budget.dropped_bytes) == before
+
+
+def test_recreated_log_does_not_inherit_checkpointed_offsets(start_manager, tmp_path):
+    manager, tp = start_manager(tmp_path), TopicPartition("t", 0)
+    append(manager.create(tp, TOPIC_ID, CONFIG), 9)
+    manager.logs[tp].increment_log_start_offset(5)
+    manager.close()
+    manager = start_manager(tmp_path)
+    manager.delete(tp)
+    append(manager.create(tp, TOPIC_ID[::-1], CONFIG), 2)
+    kill(manager)
+    log = start_manager(tmp_path).logs[tp]
+    assert (log.log_start_offset, log.log_end_offset, log.damaged_ranges()) == (0, 2, [])
+
+
+@pytest.mark.parametrize("fs", [FaultyFS()])
+def test_log_is_created_elsewhere_if_a_directory_cannot_be_listed(start_manager, fs, tmp_path):
+    manager = start_manager(tmp_path / "a", tmp_path / "b")
+    (tmp_path / "a/t-0").mkdir()
+    fs.inject_fault("list_dir", tmp_path / "a", code=errno.EIO)
+    assert manager.create(TopicPartition("t", 0), TOPIC_ID, CONFIG).path == str(tmp_path / "b/t-0")
+    assert not manager.dirs[0].is_online

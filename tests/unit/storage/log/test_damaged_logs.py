@@ -145,6 +145,14 @@ def test_reads_detect_wrong_headers_and_index_entries_in_sealed_segments(open_lo
         assert read_all(log, offset, max_bytes=1) == original[offset * SIZE :]
 
 
+def test_shortened_sealed_segment_is_reported(open_log, original, file):
+    file(10).write_bytes(original[10 * SIZE : 18 * SIZE])
+    log = open_log(clean=True, **FLUSHED, **CONFIG)
+    for check in log.plan_checks(lambda segment: True):
+        check.run()
+    assert_only_lost(log, 18, 19)
+
+
 def test_checks_of_an_intact_log_change_nothing(open_log, original, caplog):
     log = open_log(clean=True, **FLUSHED, index_interval_bytes=1)
     for check in log.plan_checks(lambda segment: True):

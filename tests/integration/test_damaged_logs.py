@@ -1,0 +1,152 @@
+"""A broker keeps, serves and reports what is left of damaged logs."""
+
+import pytest
+
+from tests.support import batches
+from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.corruption import batch_positions, flip_bits, patch_batch
+from tests.support.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
+from tests.support.offsets import commit, fetch_committed
+from tests.support.raw_client import eventually
+from tests.support.transactional_producer import RawProducer, wait_for_markers
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")
+
+OFFSETS = "__consumer_offsets"
+RECOVERY_POINTS = "recovery-point-offset-checkpoint"
+KAFKA_STORAGE_ERROR = 56
+PROPERTIES = {
+    "offsets.topic.num.partitions": "1",
+    "transaction.state.log.num.partitions": "1",
+    "log.retention.ms": "-1",
+    "log.cleaner.enable": "false",
+    "log.initial.task.delay.ms": "0",
+    "log.flush.offset.checkpoint.interval.ms": "50",
+}
+
+
+@pytest.fixture
+def broker(tmp_path):
+    """A broker that is not started yet and may log errors."""
+    process = BrokerProcess(tmp_path, dict(PROPERTIES))
+    yield process
+    process.close()
+
+
+def active_segment(broker, topic):
+    path = newest_file(partition_dir(broker, topic), ".log")
+    return path, batch_positions(path.read_bytes())
+
+
+def seal(path):
+    path.with_stem(f"{batches.parse(path.read_bytes())[-1].next_offset:020}").touch()
+
+
+def assert_reported(broker, topic, detail):
+    def is_reported():
+        series = [line for line in broker.http_get("/metrics").splitlines() if line.startswith("odradek_log_damaged{")]
+        return any(f'topic="{topic}"' in line and 'partition="0"' in line and detail in line for line in series)
+
+    eventually(is_reported, what="the damage metric")
+    status = broker.http_get("/status.json")
+    assert f"{topic}-0 is damaged" in status and detail in status
+
+
+@pytest.mark.parametrize("shutdown", ["stop", "kill"])
+def test_flipped_bit_costs_one_batch(broker, shutdown):
+    values = [b"%0100d" % number for number in range(1000)]
+    with start(broker) as client:
+        client.create_topic("t")
+        for value in values:
+            client.append("t", batches.from_values(value))
+        for offset in range(10, 1001, 10):
+            commit(client, "a", "t", offset)
+        commit(client, "b", "t", 777)
+    eventually(lambda: checkpointed_offset(broker, RECOVERY_POINTS, "t") == 1000, what="the recovery point")
+    getattr(broker, shutdown)()
+    path, positions = active_segment(broker, OFFSETS)
+    flip_bits(path, positions[11] - 4)
+    path, positions = active_segment(broker, "t")
+    content = flip_bits(path, positions[101] - 50).read_bytes()
+    with start(broker, "t") as client:
+        assert fetch_record_values(client, "t") == values[:100] + values[101:]
+        assert client.end_offset("t") == 1000
+        client.append("t", batches.from_values("next"))
+        assert batches.parse(client.fetch("t", 1000).records)[0].base_offset == 1000
+        assert [fetch_committed(client, group, "t")[0] for group in "ab"] == [1000, 777]
+    assert path.read_bytes() == content
+    detail = f"path={path} position={positions[100]} bytes={positions[1]} offsets=100-100"
+    assert any(detail in line for line in broker.logged_errors())
+    assert_reported(broker, "t", detail)
+
+
+@pytest.mark.parametrize("has_valid_crc", [False, True])
+def test_damaged_group_name_in_a_sealed_segment_is_reported(broker, has_valid_crc):
+    with start(broker) as client:
+        client.create_topic("t")
+        for offset in (1, 2):
+            commit(client, "readers", "t", offset)
+    broker.stop()
+    path, _ = active_segment(broker, OFFSETS)
+    seal(path)
+    position = path.read_bytes().index(b"readers") - 1
+    patch_batch(path, 0, position, b"\x7f") if has_valid_crc else flip_bits(path, position, 0x40)
+    with start(broker) as client:
+        assert_reported(broker, OFFSETS, "cannot load" if has_valid_crc else "offsets=0-0")
+        assert has_valid_crc or fetch_committed(client, "readers", "t")[0] == 2
+
+
+def test_aborted_records_and_offsets_stay_hidden(broker):
+    with start(broker) as client:
+        client.create_topic("t")
+        commit(client, "aborted", "t", 1)
+        producer = RawProducer(client, "p").init()
+        for name in ("aborted", "committed"):
+            producer.add_partitions("t", 0)
+            producer.send("t", name * 10_000)
+            producer.add_group(name)
+            assert producer.commit_offsets(name, [("t", 0, 9)]) == [0]
+            assert producer.finish(commit=name == "committed") == 0
+            wait_for_markers(client, "t")
+            wait_for_markers(client, OFFSETS)
+    broker.stop()
+    path, positions = active_segment(broker, OFFSETS)
+    content = path.read_bytes()
+    path.write_bytes(content[: positions[2]] + b"\xff" * 78 + content[positions[3] :])
+    path, _ = active_segment(broker, "t")
+    seal(path)
+    flip_bits(path.with_suffix(".txnindex"), 9)
+    broker.properties["odradek.log.scrub.bytes.per.second"] = "0"
+    with start(broker, "t") as client:
+        assert [fetch_committed(client, group, "t")[0] for group in ("aborted", "committed")] == [1, 9]
+        result = client.fetch("t", 0, isolation=1, max_wait_ms=60_000)
+        assert [(txn.producer_id, txn.first_offset) for txn in result.aborted_transactions] == [
+            (batches.parse(result.records)[0].producer_id, 0)
+        ]
+
+
+def test_damage_affects_only_its_partition(broker):
+    with start(broker) as client:
+        for topic in ("no-end", "sealed", "wrong-id"):
+            client.create_topic(topic)
+            for value in "ab":
+                client.append(topic, batches.from_values(value))
+    broker.stop()
+    for path in [*broker.data_directory.glob("*-checkpoint"), *partition_dir(broker, "no-end").glob("*.snapshot")]:
+        path.unlink()
+    active_segment(broker, "no-end")[0].write_bytes(b"\xff" * 100)
+    seal(flip_bits(active_segment(broker, "sealed")[0], 67))
+    path = partition_dir(broker, "wrong-id") / "partition.metadata"
+    text = path.read_text()
+    path.write_text(text[:-5] + ("A" if text[-5] != "A" else "B") + text[-4:])
+    start(broker).close()
+    broker.stop()
+    with start(broker, "sealed", "wrong-id") as client:
+        assert_reported(broker, "no-end", "offsets=0-unknown")
+        assert client.fetch("no-end", 0).error_code == KAFKA_STORAGE_ERROR
+        assert_reported(broker, "sealed", "offsets=0-0")
+        assert fetch_record_values(client, "sealed") == [b"b"]
+        assert (fetch_record_values(client, "wrong-id"), path.read_text()) == ([b"a", b"b"], text)
+        client.request("delete_topics", 4, topic_names=["no-end"], timeout_ms=10_000)
+        client.create_topic("no-end")
+        assert client.end_offset("no-end") == 0
