@@ -107,14 +107,14 @@ def with_lost_indexes(root: str) -> None:
         os.unlink(segment_path(root, bases[-1], ".txnindex"))
 
 
-def with_corruption(root: str) -> None:
-    """Corrupt one byte in a middle segment."""
+def with_corruption(root: str, data: bytes = b"\xff") -> None:
+    """Overwrite the start of a batch in a middle segment."""
     log = create_transactional_log(root)
     middle = segment_base_offsets(log)[1]
     log.close_without_flush()
     with open(segment_path(root, middle, ".log"), "r+b") as file:
         file.seek(2 * SIZE)
-        file.write(b"\xff")
+        file.write(data)
 
 
 def with_overflow(root: str, *, damages_index: bool = False) -> None:
@@ -163,6 +163,8 @@ CASES = {
     "lost transaction indexes": Case(with_lost_indexes, recovery_point=20),
     "lost transaction indexes, nothing checkpointed": Case(with_lost_indexes),
     "corrupt middle segment": Case(with_corruption),
+    "lost write": Case(partial(with_corruption, data=bytes(78))),
+    "destroyed marker": Case(partial(with_corruption, data=b"\xff" * 78)),
     "an overflowing segment": Case(with_overflow),
     "an overflowing segment below the recovery point": Case(with_overflow, recovery_point=OVERFLOW_OFFSET + 9),
     "an overflowing segment with an unusable index": Case(

@@ -86,6 +86,8 @@ HEALTHY: Mapping[str, str] = {
     **buckets(SYNC, DIRECTORY, growing(60), growing(60)),
     series("odradek_log_writeback_wait_seconds_total"): growing(0.6),
     series("kafka_server_replicaalterlogdirsmanager_failedpartitionscount"): constant(0),
+    series("odradek_log_damaged", 'topic="t",partition="0",detail="d"'): constant(0),
+    series("odradek_log_restored_batches_total"): constant(0),
     series("kafka_log_logcleanermanager_uncleanable_partitions_count", 'logDirectory="/data"'): constant(0),
     series("odradek_log_cleaner_oldest_waiting_seconds"): constant(20),
     series("kafka_log_logcleaner_max_compaction_delay_secs"): constant(0),

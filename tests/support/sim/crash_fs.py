@@ -252,9 +252,13 @@ class CrashFS:
         if moved is None:
             raise FileNotFoundError(2, "No such file", source)
         directory = self._get_directory(os.path.dirname(source))
-        assert os.path.dirname(target) == os.path.dirname(source), "renames into other directories are not simulated"
+        destination = self._get_directory(os.path.dirname(target))
         new, old = os.path.basename(target), os.path.basename(source)
-        if isinstance(moved, Directory):
+        if destination is not directory:
+            assert not isinstance(moved, Directory), "moving a directory to another parent is not simulated"
+            self._set_entry(target, moved)
+            self._set_entry(source, None)
+        elif isinstance(moved, Directory):
             self.record_mutation(lambda: directory.record_changes({new: moved, old: None}))
         else:
             self.record_mutation(lambda: directory.record_changes({new: moved}, {old: None}))

@@ -183,7 +183,7 @@ FIELD_CASES = (
     FieldCase("tail_cache_bytes", None, (("odradek.log.tail.cache.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("writeback_window_bytes", None, (("odradek.log.writeback.window.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("page_cache_budget_bytes", None, (("odradek.log.page.cache.budget.bytes", 1),), None, ("0",) * 4),
-    FieldCase("quarantine_bytes", None, (("odradek.log.quarantine.bytes", 1),), None, ("0",) * 4),
+    FieldCase("quarantine_bytes", None, (("odradek.log.quarantine.bytes", 1),), 268_435_456, ("1", "2", "3", "4")),
     boolean_field("flush_on_append", None, "odradek.log.flush.on.append"),
     boolean_field("validate_on_open", None, "odradek.log.validate.on.open", default=True),
 )
