@@ -227,8 +227,11 @@ class _DispatchedRequest(PendingRequest):
         quotas = self.context.request_quotas
         if quotas is not None:
             quotas.pause_timer()
-        operation.set_callbacks(self._on_response, self._on_error)
+        operation.set_callbacks(self._on_large_response if self._is_large else self._on_response, self._on_error)
         self.delay(operation, self._entry.route.is_pipelined and (quotas is None or not quotas.is_throttled))
+
+    def _on_large_response(self, response: Any) -> None:
+        get_run_queue().add(partial(self._on_response, response))  # completing the operation took long enough
 
     def _on_response(self, response: Any) -> None:
         try:

@@ -76,6 +76,7 @@ class PartitionManager:
         self._leaderless_epochs: dict[tuple[str, int], int] = {}
         # Directory of each log that went offline while the broker was running.
         self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
+        self._applied_delta: MetadataDelta | None = None  # applied by `update_in_steps`, but not yet published
         self.topic_stats = BrokerTopicStats()
         self._has_image = False  # stray logs are identified once, when the first image is published
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
@@ -208,7 +209,7 @@ class PartitionManager:
         ]
         if not missing:
             return None
-        configs = {entry.topic.name: self._get_log_config(entry.topic.name, image) for entry in missing}
+        configs = {name: self._get_log_config(name, image) for name in {entry.topic.name for entry in missing}}
 
         def create() -> list[StorageFailure]:
             failures: list[StorageFailure] = []
@@ -252,19 +253,36 @@ class PartitionManager:
             delta: Changes since the previous image.
             image: The new committed image.
         """
+        if delta is not self._applied_delta:
+            list(self.update_in_steps(delta, image))
+        self._applied_delta = None
+
+    def update_in_steps(self, delta: MetadataDelta, image: MetadataImage) -> Iterator[None]:
+        """Do the work of `on_metadata_update` in advance, for a change that is committed and is published next.
+
+        Args:
+            delta: Changes since the current image.
+            image: The next image.
+
+        Yields:
+            After each partition, when the caller may yield to the event loop.
+        """
+        self._applied_delta = delta
         is_first_image = not self._has_image
         if is_first_image:
             self._has_image = True
             self._mark_stray_logs(image)
         for topic in delta.deleted_topics:
-            self._delete_topic(topic, image)
+            yield from self._delete_topic(topic, image)
         config_cache: dict[str, LogConfig] = {}
         for entry in delta.created_partitions:
             self._create_or_update_partition(entry, image, config_cache, is_new=not is_first_image)
+            yield
         for entry in delta.changed_partitions:
             self._create_or_update_partition(entry, image, config_cache, is_new=False)
+            yield
         for topic in self._topics_to_reconfigure(delta, image):
-            self._reconfigure(topic, image)
+            yield from self._reconfigure(topic, image)
         self._process_failed_dirs()
 
     def _topics_to_reconfigure(self, delta: MetadataDelta, image: MetadataImage) -> Iterable[TopicImage]:
@@ -379,7 +397,7 @@ class PartitionManager:
             self.handle_storage_failure(failure)
         return True
 
-    def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> None:
+    def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> Iterator[None]:
         # This is the broker's default delay, because the image no longer contains the topic's overrides.
         delay_ms = self._get_log_config(topic.name, image).file_delete_delay_ms
         for index in range(len(topic.partitions)):
@@ -399,11 +417,13 @@ class PartitionManager:
             except StorageFailure as failure:
                 logger.error("cannot delete a log partition=%s reason=%s", tp, failure)
                 self.handle_storage_failure(failure)
+            yield
         self.topic_stats.remove_topic(topic.name)
 
-    def _reconfigure(self, topic: TopicImage, image: MetadataImage) -> None:
+    def _reconfigure(self, topic: TopicImage, image: MetadataImage) -> Iterator[None]:
         config = self._get_log_config(topic.name, image)
         for index in range(len(topic.partitions)):
             partition = self._hosted.get((topic.name, index))
             if partition is not None:
                 partition.reconfigure(config)
+            yield

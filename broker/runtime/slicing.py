@@ -10,7 +10,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 SLICE_NS = 2_000_000
-STEPS_PER_CLOCK_CHECK = 8
+MIN_STEPS = 8
 
 
 class TimeSlice:
@@ -25,7 +25,7 @@ class TimeSlice:
     def step(self) -> bool:
         """Count one step, and return whether it ends the slice. The next slice begins automatically."""
         self._step_count += 1
-        if self._step_count % STEPS_PER_CLOCK_CHECK:
+        if self._step_count < MIN_STEPS:
             return False
         if not self._end_ns:
             self._end_ns = monotonic_ns() + SLICE_NS

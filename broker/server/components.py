@@ -21,7 +21,7 @@ from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.background.scrubber import LogScrubber
-from odradek.broker.metadata.controller.quorum_controller import Controller
+from odradek.broker.metadata.controller.quorum_controller import MAX_INLINE_OPERATION_SIZE, Controller
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.loader import open_metadata_dir
@@ -40,6 +40,7 @@ from odradek.broker.runtime.limits import (
     max_open_segment_files,
 )
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.config.builders import (
@@ -196,11 +197,18 @@ class StorageComponents:
             raise self.metadata_dir.failure
 
     async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Create the logs of new partitions before their metadata is published."""
+        """Create the logs of new partitions, and apply a large change to the partitions, before it is published."""
         create = self.partitions.plan_log_creation(delta, image)
         if create is not None:
             for failure in await self.run_metadata_io(create):
                 self.partitions.handle_storage_failure(failure)
+        if _is_large_update(delta, len(self.partitions)):
+            await collect(self.partitions.update_in_steps(delta, image))
+
+
+def _is_large_update(delta: MetadataDelta, hosted_count: int) -> bool:
+    count = len(delta.created_partitions) + len(delta.changed_partitions) + len(delta.deleted_partitions)
+    return count + (hosted_count if delta.changed_configs else 0) > MAX_INLINE_OPERATION_SIZE
 
 
 class MaintenanceComponents:

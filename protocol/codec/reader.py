@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, MAX_ARRAY_LENGTH, MAX_STRING_BYTES
+from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, MAX_ARRAY_LENGTH, MAX_STRING_BYTES, offer_gil
 from odradek.protocol.errors import MessageTooLarge, ProtocolError
 
 if TYPE_CHECKING:
@@ -34,7 +34,16 @@ class Reader:
         max_elements: Limit on array elements and tagged fields, above which MessageTooLarge is raised.
     """
 
-    __slots__ = ("_elements_left", "_frame", "_size", "_window", "_window_start", "is_flexible", "position")
+    __slots__ = (
+        "_elements_left",
+        "_frame",
+        "_size",
+        "_window",
+        "_window_count",
+        "_window_start",
+        "is_flexible",
+        "position",
+    )
 
     def __init__(self, frame: memoryview, position: int, is_flexible: bool, max_elements: int) -> None:
         self._elements_left = max_elements
@@ -42,6 +51,7 @@ class Reader:
         self._size = len(frame)
         self._window = frame.tobytes() if self._size <= _WINDOW_BYTES else b""
         self._window_start = 0
+        self._window_count = 0
         self.position = position
         self.is_flexible = is_flexible
 
@@ -56,6 +66,9 @@ class Reader:
             raise ProtocolError("truncated request")
         self._window = self._frame[start : start + max(size, _WINDOW_BYTES)].tobytes()
         self._window_start = start
+        self._window_count += 1
+        if not self._window_count & 63:  # a large request is decoded in an executor
+            offer_gil()
         return 0
 
     def _charge(self, count: int) -> None:

@@ -106,6 +106,12 @@ def amplification(run: Run) -> None:
             metadata=subscription,
         )
         send(run, f"subscription to {count} topics", request, 3)
+        send(run, f"{count} topics", join_heartbeat(count), 1)
+
+
+def join_heartbeat(topic_count: int) -> Any:
+    counts = {("subscribed_topic_names",): topic_count, ("topic_partitions",): 0}
+    return build_request(REQUESTS[ApiKey.CONSUMER_GROUP_HEARTBEAT], counts, "t{}".format, group_id="modern")
 
 
 def real_partitions(run: Run) -> None:
@@ -138,6 +144,7 @@ def cover_partitions(run: Run, *, topic_count: int, partition_count: int) -> Non
         "v3_and_below_producer_id": producer.producer_id,
         "committed": True,
     }
+    send_valid(run, label, join_heartbeat(topic_count), 1)
     for key, version in COVERING_APIS:
         paths = list(array_paths(REQUESTS[key], version))[: 1 if key is ApiKey.DESCRIBE_CONFIGS else 2]
         counts = dict(zip(paths, (topic_count, partition_count), strict=False))

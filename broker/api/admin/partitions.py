@@ -275,10 +275,10 @@ class ReassignmentsApi:
         self, request: ListPartitionReassignmentsRequest, context: RequestContext
     ) -> ListPartitionReassignmentsResponse:
         """List ongoing reassignments for the requested partitions, or for all if the list is null."""
-        requested = (
-            None if request.topics is None else [(topic.name, topic.partition_indexes) for topic in request.topics]
-        )
-        ongoing = list_reassignments(self._image(), requested)
+        image = self._image()
+        ongoing = list(list_reassignments(image, None)) if request.topics is None else []
+        async for topic in sliced(request.topics or ()):
+            ongoing += list_reassignments(image, [(topic.name, topic.partition_indexes)])
         return ListPartitionReassignmentsResponse(error_message=None, topics=_group_reassignments_by_topic(ongoing))
 
 

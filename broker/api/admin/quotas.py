@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.access import QuotaEntity, quota_entity
@@ -46,6 +47,9 @@ from odradek.protocol.messages.describe_client_quotas import (
     EntryData,
     ValueData,
 )
+
+MAX_ENTITY_TYPES = 100
+"""An entity with more types is invalid with or without the rest, which are dropped because entities are sorted."""
 
 
 class ClientQuotasApi:
@@ -95,7 +99,11 @@ class ClientQuotasApi:
         """Set and remove quotas. Each entity succeeds or fails independently."""
         alterations = [
             QuotaAlteration(
-                quota_entity({part.entity_type: part.entity_name for part in entry.entity}),
+                quota_entity(
+                    dict(
+                        islice({part.entity_type: part.entity_name for part in entry.entity}.items(), MAX_ENTITY_TYPES)
+                    )
+                ),
                 tuple(await collect(QuotaChange(op.key, None if op.remove else op.value) for op in entry.ops)),
             )
             async for entry in sliced(request.entries)

@@ -56,8 +56,8 @@ class GroupAdminApi:
 
     async def list_groups(self, request: ListGroupsRequest, context: RequestContext) -> ListGroupsResponse:
         """List every group that passes the filters."""
-        states = {state.strip().lower() for state in request.states_filter}
-        types = {name.strip().lower() for name in request.types_filter}
+        states = {state.strip().lower() async for state in sliced(request.states_filter)}
+        types = {name.strip().lower() async for name in sliced(request.types_filter)}
         try:
             listed_groups = [
                 ListedGroup(

@@ -41,6 +41,9 @@ FIRST_JOIN_VERSION_WITH_SKIP_ASSIGNMENT = 9
 FIRST_SYNC_VERSION_WITH_PROTOCOL = 5
 FIRST_BATCHED_LEAVE_VERSION = 3
 
+MAX_PROTOCOLS = 1000
+"""Every rebalance scans each member's protocols. Real clients offer a few."""
+
 
 class ClassicGroupApi:
     """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
@@ -63,6 +66,10 @@ class ClassicGroupApi:
 
     async def join_group(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
         """Add a member to its group's next generation."""
+        if len(request.protocols) > MAX_PROTOCOLS:
+            return _build_join_response(
+                JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, request.member_id), context.api_version
+            )
         try:
             result = await self._coordinator.join(_to_join_request(request, context))
         except CoordinatorError as exc:

@@ -6,9 +6,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
+from operator import mul
+from struct import iter_unpack
 
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+
+_HASH_WEIGHTS = tuple(pow(31, exponent, 1 << 32) for exponent in range(15, -1, -1))
+_HASH_BLOCK_WEIGHT = pow(31, 16, 1 << 32)
 
 VERSION_SIZE = 2
 
@@ -28,8 +33,8 @@ def java_string_hash(text: str) -> int:
     """Compute Java's String.hashCode, a signed 32-bit hash of the UTF-16 code units."""
     result = 0
     units = text.encode("utf-16-be", "surrogatepass")
-    for position in range(0, len(units), 2):
-        result = (31 * result + (units[position] << 8 | units[position + 1])) & 0xFFFFFFFF
+    for block in iter_unpack(">16H", bytes(-len(units) % 32) + units):  # leading zeros do not change the hash
+        result = (_HASH_BLOCK_WEIGHT * result + sum(map(mul, block, _HASH_WEIGHTS))) & 0xFFFFFFFF
     return result - (1 << 32) if result >= 1 << 31 else result
 
 

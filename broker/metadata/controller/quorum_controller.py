@@ -308,7 +308,11 @@ class Controller:
         """
         if not self._topic_policy.broker_config.delete_topic_enable:
             raise TopicDeletionDisabled("Topic deletion is disabled.")
-        return await self.execute(lambda image: plan_delete_topics(image, topics, charge_quota), size=len(topics))
+        size = len(topics)
+        for name, topic_id in topics[:MAX_INLINE_OPERATION_SIZE]:
+            topic = self.image.topics_by_name.get(name or "") or self.image.topics_by_id.get(topic_id)
+            size += 0 if topic is None else len(topic.partitions)
+        return await self.execute(lambda image: plan_delete_topics(image, topics, charge_quota), size=size)
 
     async def create_partitions(
         self,
@@ -468,7 +472,7 @@ class Controller:
             else:
                 plan = planner(image, policy)
             records, prepared = [] if validate_only else plan.records, None
-            if len(records) > MAX_INLINE_OPERATION_SIZE:
+            if records and max(size, len(records)) > MAX_INLINE_OPERATION_SIZE:
                 prepared = await self._run_in_executor(partial(self._prepare, records))
             commit_future = self._submit(records, prepared)
         if commit_future is not None:
