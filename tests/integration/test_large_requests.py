@@ -120,3 +120,18 @@ def test_error_messages_do_not_repeat_a_long_topic_name(peer: RawClient) -> None
     rows = [{"index": index} for index in range(100)]
     response = peer.request("produce", 9, acks=1, topic_data=[{"name": "x" * 32_767, "partition_data": rows}])
     assert [row.error_code for row in response.responses[0].partition_responses] == [3] * 100
+
+
+def test_transaction_covers_a_large_topic_that_is_then_recreated(peer: RawClient, unique: str) -> None:
+    count = 250
+    peer.create_topic(unique, count)
+    peer.request("find_coordinator", 3, key=unique, key_type=1)
+    producer = peer.request("init_producer_id", 4, transactional_id=unique, transaction_timeout_ms=60_000)
+    ids = {"transactional_id": unique, "producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
+    topics = [{"name": unique, "partitions": list(range(count))}]
+    peer.request("add_partitions_to_txn", 4, transactions=[{**ids, "topics": topics}])
+    assert peer.request("end_txn", 3, committed=True, **ids).error_code == 0
+    eventually(lambda: all(peer.end_offset(unique, index) == 1 for index in range(count)))
+    peer.delete_topic(unique)
+    peer.create_topic(unique, count)
+    assert peer.end_offset(unique, count - 1) == 0

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import lru_cache
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.configs import AlterConfigResult, ConfigChange, ResourceChange
@@ -111,8 +112,19 @@ class DescribeConfigsApi:
         self, request: DescribeConfigsRequest, context: RequestContext
     ) -> DescribeConfigsResponse:
         """Describe each requested resource."""
+
+        @lru_cache(maxsize=8)  # describing a resource again would take much longer than encoding it
+        def describe(resource_type: int, name: str, *keys: str) -> DescribeConfigsResult:
+            resource = DescribeConfigsResource(
+                resource_type=resource_type, resource_name=name, configuration_keys=list(keys)
+            )
+            return self._describe(resource, request, context)
+
         return DescribeConfigsResponse(
-            results=lazy_map(lambda resource: self._describe(resource, request, context), request.resources)
+            results=lazy_map(
+                lambda entry: describe(entry.resource_type, entry.resource_name, *entry.configuration_keys or ()),
+                request.resources,
+            )
         )
 
     async def list_config_resources(

@@ -131,3 +131,12 @@ async def test_acls_survive_restart(node: Node, new_id: Callable[[], bytes]) -> 
     await controller.execute(lambda image: plan_delete_acls(image, [MATCH_ALL]))
     assert not controller.image.access.acls
     await controller.close()
+
+
+@pytest.mark.parametrize("limit", ["MAX_FILTER_COMPARISONS", "MAX_FILTER_MATCHES"])
+def test_cost_of_deletion_filters_is_bounded(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acls, limit, 6)
+    image = make_image(ACL, ACL._replace(resource_name="u"))
+    assert len(plan_delete_acls(image, [MATCH_ALL] * 3).records) == 2
+    with pytest.raises(PolicyViolation):
+        plan_delete_acls(image, [MATCH_ALL] * 4)

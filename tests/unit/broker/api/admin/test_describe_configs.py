@@ -120,7 +120,9 @@ async def test_resources_are_described_one_per_encoding_step(
 ) -> None:
     calls = []
     monkeypatch.setattr("odradek.broker.api.admin.configs.describe_topic", lambda *_: calls.append(1) or [])
-    resources = [DescribeConfigsResource(resource_type=TOPIC, resource_name="t", configuration_keys=None)] * 9
+    resources = [
+        DescribeConfigsResource(resource_type=TOPIC, resource_name="t", configuration_keys=[key]) for key in "abcdefghi"
+    ]
     response = await api.describe_configs(DescribeConfigsRequest(resources=resources), RequestContext(1, LISTENER, ""))
     assert [len(calls) for _ in response.results] == list(range(1, 10))
 
