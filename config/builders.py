@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import GROUP_KEYS
+from odradek.config.keys.coordinator import ASSIGNORS_BY_CLASS
 from odradek.config.listeners import parse_listeners, resolvable_host_name, resolve_inter_broker_listener_name
 from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
@@ -335,7 +336,7 @@ def build_consumer_group_config(resolver: ConfigResolver) -> ConsumerGroupConfig
             get("group.consumer.max.assignment.interval.ms"),
         ),
         max_size=get("group.consumer.max.size"),
-        assignors=get("group.consumer.assignors"),
+        assignors=tuple(ASSIGNORS_BY_CLASS.get(name, name) for name in get("group.consumer.assignors")),
         allows_upgrade=policy in ("upgrade", "bidirectional"),
         allows_downgrade=policy in ("downgrade", "bidirectional"),
         regex_refresh_interval_ms=get("group.consumer.regex.refresh.interval.ms"),

@@ -140,7 +140,7 @@ _TYPE_DESCRIPTIONS = {
 
 _INTEGER_BITS = {ConfigType.SHORT: 16, ConfigType.INT: 32, ConfigType.LONG: 64}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
-_DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?", re.ASCII)
+_DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?[dDfF]?", re.ASCII)
 _COMMA = re.compile(r"\s*,\s*")
 
 
@@ -170,7 +170,7 @@ def parse_value(name: str, config_type: ConfigType, text: str) -> Any:
         raise invalid_value(name, text, "Expected value to be either true or false")
     if config_type is ConfigType.DOUBLE:
         if _DECIMAL.fullmatch(text):
-            return float(text)
+            return float(text.rstrip("dDfF"))
         raise invalid_value(name, text, "Not a number of type DOUBLE")
     if config_type is ConfigType.LIST:
         return tuple(_COMMA.split(text)) if text else ()

@@ -79,6 +79,7 @@ class LogConfig:
     delivery_max_delay_ms: int = 604_800_000
     delivery_schedule_monotonic: bool = False
     delivery_clock_uncertainty_ms: int = 250
+    max_decompressed_batch_bytes: int = 64 * 1024 * 1024
     # File I/O tuning. These are the static odradek.log.* broker configs, described in config/keys/extensions.py.
     read_buffer_cap_bytes: int = 4 * 1024 * 1024
     read_ahead_max_bytes: int = 4 * 1024 * 1024
@@ -357,6 +358,7 @@ _BROKER_ONLY_FIELDS = (
     "flush_on_append",
     "validate_on_open",
     "quarantine_bytes",
+    "max_decompressed_batch_bytes",
     "read_buffer_cap_bytes",
     "read_ahead_max_bytes",
     "timestamp_scan_window_bytes",

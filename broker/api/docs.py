@@ -12,7 +12,7 @@ from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
 from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
-from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
+from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
@@ -43,6 +43,7 @@ HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
     ElectLeadersApi,
     ClusterAdminApi,
     ScramCredentialsApi,
+    SaslApi,
     AclsApi,
     ClientQuotasApi,
     TelemetryApi,

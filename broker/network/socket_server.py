@@ -20,6 +20,7 @@ from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 
 logger = logging.getLogger(__name__)
@@ -108,13 +109,19 @@ class SocketServer:
         Raises:
             OSError: An address could not be bound.
         """
-        for listener in self._config.listeners + self._config.controller_listeners:
-            family = socket.AF_INET6 if ":" in listener.host else socket.AF_INET
-            sock = socket.socket(family, socket.SOCK_STREAM)
+        listeners = self._config.listeners + self._config.controller_listeners
+        for listener in listeners:
+            # As in Java, a wildcard address accepts IPv4 and IPv6, unless each has its own listener (KIP-797).
+            shares_port = listener.port != 0 and sum(other.port == listener.port for other in listeners) > 1
+            is_dual_stack = listener.host in WILDCARD_HOSTS and not shares_port and socket.has_dualstack_ipv6()
+            host = "::" if is_dual_stack else listener.host
+            sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+            if host == "::":
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not is_dual_stack)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setblocking(False)
             try:
-                sock.bind((listener.host, listener.port))
+                sock.bind((host, listener.port))
             except OSError as exc:
                 sock.close()
                 raise _build_listener_error("bind", listener, exc) from exc
@@ -196,7 +203,7 @@ class SocketServer:
 
     def _admit(self, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig) -> None:
         """Start serving an accepted socket, or reject it if it exceeds a limit."""
-        host = address[0]
+        host = address[0].removeprefix("::ffff:") if "." in address[0] else address[0]  # unmap an IPv4 client
         exceeded_limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
         if exceeded_limit is not None:
             client_socket.close()

@@ -22,6 +22,7 @@ from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.errors import InvalidRecord
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
 from odradek.storage.types import TopicPartition
 
@@ -91,6 +92,8 @@ class MarkerWriter:
                 that the coordinator that owns the topic is not ready.
             StorageError: The marker was rejected or the write failed.
         """
+        if min(producer_id, producer_epoch) < 0:
+            raise InvalidRecord(f"Invalid producer id {producer_id} or epoch {producer_epoch} in a transaction marker")
         marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
         handler = self._handlers.get(tp.topic)
         if handler is None:

@@ -118,7 +118,8 @@ class StorageComponents:
         stats = StorageStats()
         stats.producer_ids = limits.producer_ids
         stats.observe_delivery_lateness = runtime.stats.deliveries.observe_lateness
-        page_cache = PageCacheBudget(default_page_cache_bytes())
+        budget_bytes = runtime.static_resolver.get("odradek.log.page.cache.budget.bytes")
+        page_cache = PageCacheBudget(default_page_cache_bytes() if budget_bytes is None else budget_bytes)
         self.logs = LogManager(
             self.fs,
             runtime.clock,

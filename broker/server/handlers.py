@@ -9,7 +9,7 @@ from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
 from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
-from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
+from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
@@ -77,6 +77,7 @@ def build_routes(
         ElectLeadersApi(controller),
         ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),
         ScramCredentialsApi(controller, image),
+        SaslApi(),
         AclsApi(
             controller,
             image,

@@ -10,6 +10,11 @@ from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
 from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
 from odradek.config.views import INT_MAX
 
+ASSIGNORS_BY_CLASS = {
+    "org.apache.kafka.coordinator.group.assignor.UniformAssignor": "uniform",
+    "org.apache.kafka.coordinator.group.assignor.RangeAssignor": "range",
+}
+
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "group.initial.rebalance.delay.ms",
@@ -74,7 +79,7 @@ KEYS: tuple[ConfigKey, ...] = (
         "group.consumer.assignors",
         LIST,
         ("uniform", "range"),
-        ListOf(("uniform", "range"), allow_empty=False),
+        ListOf(("uniform", "range", *ASSIGNORS_BY_CLASS), allow_empty=False),
         MEDIUM,
         "Server-side assignors available to KIP-848 consumer groups. The first is the default.",
     ),

@@ -212,6 +212,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "weekly. With 0, a segment is checked only when an operation requires it.",
     ),
     broker_key(
+        "odradek.log.max.decompressed.batch.bytes",
+        INT,
+        67_108_864,
+        Range(1),
+        LOW,
+        "Maximum decompressed size of a batch that is produced or searched by timestamp. Four times the topic's "
+        "max.message.bytes is always allowed.",
+    ),
+    broker_key(
         "odradek.log.read.buffer.cap.bytes",
         INT,
         4_194_304,

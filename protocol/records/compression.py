@@ -3,7 +3,7 @@
 - gzip: RFC 1952. Concatenated members are accepted.
 - snappy: written as a xerial stream of 32 KiB blocks. Raw snappy, which lacks the magic, is also accepted.
 - lz4: one frame of independent blocks. Linked blocks are rejected because Java consumers cannot read them.
-- zstd: one or more frames, with or without a content size.
+- zstd: one or more frames, with or without a content size. Skippable frames are ignored.
 
 Every decoder enforces the caller's size limit to guard against decompression bombs. The compression libraries are
 imported on first use, which saves about 10% of startup time.
@@ -277,6 +277,10 @@ def _iter_snappy_blocks(data: memoryview, output: _Output) -> Iterator[memoryvie
         if end - position < 4:
             raise CorruptBatch("snappy stream ends inside a block length")
         size: int = _INT32.unpack_from(data, position)[0]
+        if size < 0 and data[position : position + len(_XERIAL_HEADER)].tobytes() == _XERIAL_HEADER:
+            output.count_block()
+            position += len(_XERIAL_HEADER)  # a concatenated stream
+            continue
         position += 4
         if not 0 <= size <= end - position:
             raise CorruptBatch(f"invalid snappy block size {size} with {end - position} bytes remaining")
@@ -393,6 +397,13 @@ def _decompress_zstd(data: memoryview, output: _Output) -> None:
         context = _contexts.zstd = zstandard.ZstdDecompressor()
     try:
         while True:
+            skippable_size = _zstd_skippable_frame_size(data)
+            if skippable_size:
+                output.count_block()
+                data = data[skippable_size:]
+                if not data:
+                    return
+                continue
             end, max_size = _scan_zstd_frame(data, zstandard.frame_header_size(data), output)
             frame = data[:end]
             content_size: int = zstandard.frame_content_size(frame)
@@ -412,6 +423,14 @@ def _decompress_zstd(data: memoryview, output: _Output) -> None:
             data = data[end:]
     except zstandard.ZstdError as error:
         raise CorruptBatch(f"zstd payload is corrupt: {error}") from error
+
+
+def _zstd_skippable_frame_size(data: memoryview) -> int:
+    """Return the size of the first frame if it is a complete skippable frame (RFC 8878, 3.1.2), otherwise 0."""
+    if len(data) < 8 or data[0] >> 4 != 5 or data[1:4].tobytes() != b"\x2a\x4d\x18":
+        return 0
+    size = 8 + int.from_bytes(data[4:8], "little")
+    return size if size <= len(data) else 0
 
 
 def _scan_zstd_frame(data: memoryview, header_size: int, output: _Output) -> tuple[int, int]:

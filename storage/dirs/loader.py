@@ -38,11 +38,13 @@ from odradek.storage.segment.names import (
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
     LOG_SUFFIX,
+    PARTITION_METADATA,
     RECOVERY_POINT_CHECKPOINT,
     REMOTE_INDEX_CACHE_DIR,
     STRAY_DIR_SUFFIX,
     parse_partition_dir,
     parse_segment_file,
+    suffixed_dir_name,
 )
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import LoadProgress, StorageStats
@@ -210,7 +212,9 @@ class LogDirLoader:
         elif parsed.suffix == STRAY_DIR_SUFFIX:
             logger.warning("ignoring stray log dir=%s", path)
         elif parsed.tp is not None and is_loadable_partition_dir(name):
-            return LogToLoad(path, parsed.tp, is_future=parsed.suffix == FUTURE_DIR_SUFFIX)
+            if parsed.suffix or parsed.tp in self.recovery_points or holds_log(self._fs, path):
+                return LogToLoad(path, parsed.tp, is_future=parsed.suffix == FUTURE_DIR_SUFFIX)
+            logger.warning("ignoring directory that holds no log dir=%s", path)
         return None
 
     def _compute_bytes_to_scan(self, log_to_load: LogToLoad) -> int:
@@ -281,6 +285,13 @@ def is_loadable_partition_dir(name: str) -> bool:
     return parsed.tp.topic != CLUSTER_METADATA_TOPIC
 
 
+def holds_log(fs: FileSystem, path: str) -> bool:
+    """Return whether a directory has files of a log. A name such as `backup-2024` does not prove that it is one."""
+    return any(
+        entry.name.startswith(PARTITION_METADATA) or parse_segment_file(entry.name) for entry in fs.list_dir(path)
+    )
+
+
 def to_storage_failure(operation: str, error: StorageFailure | OSError, path: str) -> StorageFailure:
     """Wrap an OSError in a StorageFailure whose path identifies the directory to take offline."""
     return error if isinstance(error, StorageFailure) else StorageFailure(f"cannot {operation} {path}: {error}", path)
@@ -346,6 +357,14 @@ class LogFactory:
 
     def create(self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None) -> PartitionLog:
         """Create the log of a new partition. Raises StorageFailure on I/O errors."""
+        try:
+            if self._fs.exists(path) and self._fs.list_dir(path) and not holds_log(self._fs, path):
+                # Deleting the topic would otherwise delete the unrelated files in this directory.
+                name = suffixed_dir_name(tp, self._rng.random_bytes(16).hex(), STRAY_DIR_SUFFIX)
+                logger.warning("renaming directory that has the name of a new partition dir=%s to=%s", path, name)
+                self._fs.rename(path, os.path.join(os.path.dirname(path), name))
+        except OSError as error:
+            raise to_storage_failure("create", error, path) from error
         return self._open(path, tp, config, LoadParameters(had_clean_shutdown=True), topic_id=topic_id)
 
     def create_future_log(self, path: str, config: LogConfig, current: PartitionLog) -> PartitionLog:

@@ -28,6 +28,7 @@ from odradek.storage.dirs.loader import (
     LogDirLoader,
     LogFactory,
     LogToLoad,
+    holds_log,
     is_loadable_partition_dir,
 )
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir, OfflineLog
@@ -209,7 +210,9 @@ class LogManager:
             OSError: A directory could not be listed.
         """
         return any(
-            entry.is_dir and is_loadable_partition_dir(entry.name)
+            entry.is_dir
+            and is_loadable_partition_dir(entry.name)
+            and holds_log(self._fs, os.path.join(log_dir.path, entry.name))
             for log_dir in self.online_dirs()
             for entry in self._fs.list_dir(log_dir.path)
         )

@@ -40,7 +40,7 @@ from odradek.protocol.records.batch import (
     patch_timestamps,
 )
 from odradek.protocol.records.builder import assemble_batch
-from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES, CompressionType, compress, decompress
+from odradek.protocol.records.compression import CompressionType, compress, decompress
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
 from odradek.protocol.records.errors import InlineLimitExceeded as InlineLimitExceeded
@@ -181,7 +181,12 @@ def validate(
         # In a batch flagged LogAppendTime, the header's max timestamp applies to every record. A topic with scheduled
         # delivery, where timestamps are delivery times, ignores the flag.
         if attributes & LOG_APPEND_TIME_BIT and not config.is_scheduled:
-            min_timestamp_delta = max_timestamp_delta = header.max_timestamp - base_timestamp
+            min_timestamp_delta = header.max_timestamp - base_timestamp
+            # The flag is cleared, which exposes the records' own timestamps. The stored maximum must cover them.
+            if max_timestamp_delta <= min_timestamp_delta:
+                max_timestamp_delta = min_timestamp_delta
+            elif base_timestamp + max_timestamp_delta - now_ms > config.message_timestamp_after_max_ms:
+                raise InvalidTimestamp("A record timestamp is out of range", [])
         latest_timestamp = base_timestamp + max_timestamp_delta
         if (
             now_ms - base_timestamp - min_timestamp_delta > config.message_timestamp_before_max_ms
@@ -267,7 +272,7 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
 
 def max_decompressed_size(config: LogConfig) -> int:
     """Return the maximum decompressed size of one batch's records in bytes."""
-    return max(MAX_DECOMPRESSED_BYTES, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
+    return max(config.max_decompressed_batch_bytes, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
 
 
 def _decompress_records(
@@ -284,7 +289,9 @@ def _decompress_records(
     except DecompressedTooLarge as size_error:
         if config.compression_type == "uncompressed":
             raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
-        raise InvalidRecord(f"Record batch decompresses to more than {max_size} bytes") from size_error
+        raise InvalidRecord(
+            f"Record batch decompresses to more than {max_size} bytes (odradek.log.max.decompressed.batch.bytes)"
+        ) from size_error
     limit = config.max_decompressed_message_bytes
     if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:
         try:

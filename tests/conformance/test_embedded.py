@@ -20,6 +20,7 @@ from kafka import KafkaConsumer, KafkaProducer
 
 from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.broker import ROOT
+from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.process_exit import wait_for_exit
 from tests.support.raw_client import RawClient
 
@@ -306,3 +307,14 @@ def _address(broker: EmbeddedBroker) -> tuple[str, int]:
 def test_startup_response_may_exceed_the_socket_buffer():
     with pytest.warns(UserWarning) as caught, EmbeddedBroker({f"{n}.{'x' * 5000}": 1 for n in range(100)}):
         assert len(caught) == 100
+
+
+def test_consumers_that_join_together_share_one_rebalance() -> None:
+    with EmbeddedBroker() as broker:
+        host, port = broker.bootstrap_servers.split(":")
+        with RawClient((host, int(port))) as first, RawClient((host, int(port))) as second:
+            find_coordinator(first, "g")
+            members = [RawClassicMember(client, "g") for client in (first, second)]
+            for member in members:
+                member.send_join(3)
+            assert [member.receive_join(3).generation_id for member in members] == [1, 1]

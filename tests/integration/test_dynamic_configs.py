@@ -147,6 +147,7 @@ def test_invalid_stored_configs_are_ignored_with_warning(broker_factory, is_refe
         )
         assert describe_configs(client, "t", "retention.ms")["retention.ms"][0] == "9"
         assert incremental_alter_configs(client, "t", [("segment.ms", SET, "5")]).error_code == 40
+        assert incremental_alter_configs(client, "t", [("flush.messages", SET, "3")]).error_code == 0
         repaired = [("flush.messages", SET, "2"), ("once.was.a.key", DELETE, None)]
         assert incremental_alter_configs(client, "t", repaired).error_code == 0
         assert describe_configs(client, "t", "flush.messages")["flush.messages"][0] == "2"

@@ -1,4 +1,4 @@
-"""Handlers for the ACL and SCRAM credential APIs.
+"""Handlers for the ACL, SCRAM credential and SASL APIs.
 
 DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
 
@@ -11,6 +11,10 @@ DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
 DescribeUserScramCredentials (key 50) and AlterUserScramCredentials (51), version 0:
 
 - Responses contain only mechanisms and iteration counts, never salts or keys.
+
+SaslHandshake (key 17), versions 0 to 1, and SaslAuthenticate (36), versions 0 to 2:
+
+- Every request fails with ILLEGAL_SASL_STATE.
 
 See KIP-140, KIP-290, KIP-554 and Kafka's AclApis, ScramControlManager and ScramImage.
 """
@@ -42,6 +46,7 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_user_scram_credentials import (
     AlterUserScramCredentialsRequest,
     AlterUserScramCredentialsResponse,
@@ -66,6 +71,8 @@ from odradek.protocol.messages.describe_user_scram_credentials import (
     DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 )
+from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateRequest, SaslAuthenticateResponse
+from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest, SaslHandshakeResponse
 
 
 class ScramCredentialsApi:
@@ -150,6 +157,29 @@ def _build_alter_credentials_result(
             str(result.error),
         )
     return response_entry
+
+
+class SaslApi:
+    """Rejects SASL as Kafka does on a PLAINTEXT listener, so that a misconfigured client reports the cause."""
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (
+            Route(ApiKey.SASL_HANDSHAKE, 0, 1, self.sasl_handshake),
+            Route(ApiKey.SASL_AUTHENTICATE, 0, 2, self.sasl_authenticate),
+        )
+
+    async def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:
+        """Return ILLEGAL_SASL_STATE, because SASL is not supported."""
+        return SaslHandshakeResponse(error_code=ErrorCode.ILLEGAL_SASL_STATE)
+
+    async def sasl_authenticate(
+        self, request: SaslAuthenticateRequest, context: RequestContext
+    ) -> SaslAuthenticateResponse:
+        """Return ILLEGAL_SASL_STATE, because SASL is not supported."""
+        return SaslAuthenticateResponse(
+            error_code=ErrorCode.ILLEGAL_SASL_STATE, error_message="The listener does not use SASL."
+        )
 
 
 class AclsApi:

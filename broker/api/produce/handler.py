@@ -28,12 +28,14 @@ from typing import Final
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends
+from odradek.broker.api.produce.internal_topics import check_coordinator_records
 from odradek.broker.api.produce.transactions import (
     get_transaction_supported_operation,
     is_transactional,
     map_verification_error,
 )
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS, TRANSACTION_STATE
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.errors import PartitionError, UnknownPartition, UnknownTopicId
@@ -90,12 +92,13 @@ class _Append:
     `config` is read on the event loop, because validation may run in an executor. `validation` is its result.
     """
 
-    __slots__ = ("batch", "config", "guard", "partition", "records", "validation")
+    __slots__ = ("batch", "config", "guard", "is_for_coordinator", "partition", "records", "validation")
 
     def __init__(self, batch: ProduceBatch, partition: Partition, records: memoryview) -> None:
         self.batch = batch
         self.partition = partition
         self.records = records
+        self.is_for_coordinator = False
         self.config = partition.log.config
         self.guard: VerificationGuard | None = None
         self.validation: ValidatedBatch | StorageError | None = None
@@ -316,13 +319,16 @@ class ProduceApi:
                         raise UnknownTopicId
                     batch.topic_name = topic.name
                 partition = self._partitions.get(batch.topic_name, batch.index)
-                if batch.topic_name in self._internal_topics and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
+                is_internal = batch.topic_name in self._internal_topics
+                if is_internal and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
                     message = f"Clients are not allowed to write to {batch.topic_name}."
                     _set_error(batch, ErrorCode.INVALID_TOPIC_EXCEPTION, message)
                 elif records is None:
                     raise InvalidRecord("The request has no records for the partition")
                 else:
                     appends.append(_Append(batch, partition, records))
+                    if is_internal:
+                        appends[-1].is_for_coordinator = batch.topic_name in (CONSUMER_OFFSETS, TRANSACTION_STATE)
             except (PartitionError, StorageError) as failure:
                 self._reject_batch(call, context, batch, failure)
         return appends
@@ -443,10 +449,14 @@ class ProduceApi:
 
 def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool, pooled: bool = False) -> bool:
     """Set `append.validation`, or return False if the batch exceeds the `inline` or `pooled` limits."""
+    if inline and append.is_for_coordinator:
+        return False
     try:
         append.validation = validate(
             append.records, config=append.config, now_ms=now_ms, request_version=version, inline=inline, pooled=pooled
         )
+        if append.is_for_coordinator:
+            check_coordinator_records(append.batch.topic_name, append.records)
     except (InlineLimitExceeded, PoolLimitExceeded):
         return False
     except StorageError as failure:

@@ -253,10 +253,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             raise InvalidSessionTimeout
         partition = await self._ensure_topic_and_get_partition(request.group_id)
         group_id = request.group_id
-        while (
-            group := self._runtime.get_shard(partition).consumer_groups.get(group_id)
-        ) is not None and group.is_empty:
-            await self._runtime.execute(partition, lambda shard: shard.delete_empty_consumer_group(group_id))
+        while self._runtime.get_shard(partition).has_replaceable_group(group_id):
+            await self._runtime.execute(partition, lambda shard: shard.delete_replaceable_group(group_id))
         return await self._execute_and_await_response(
             partition,
             lambda shard, respond: shard.join(request, respond),

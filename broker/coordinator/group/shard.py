@@ -46,6 +46,7 @@ from odradek.broker.coordinator.group.consumer.records import (
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
+from odradek.broker.coordinator.group.dormant import DORMANT_GROUP_RECORD_TYPES, DormantGroups
 from odradek.broker.coordinator.group.limits import (
     admit_group,
     admit_heartbeat,
@@ -151,6 +152,7 @@ class GroupCoordinatorShard:
         self._now_ms = now_ms
         self.classic_groups: dict[str, ClassicGroup] = {}
         self.consumer_groups: dict[str, ConsumerGroup] = {}
+        self._dormant_groups = DormantGroups()
         self.offsets = OffsetMetadataManager()
         self._limits = context.limits
         self._stats = context.stats
@@ -209,6 +211,8 @@ class GroupCoordinatorShard:
 
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat."""
+        if request.group_id in self._dormant_groups:
+            raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
         admit_heartbeat(self._limits, self.find_group(request.group_id), request)
         return self.consumer_manager.membership.heartbeat(request)
 
@@ -239,6 +243,8 @@ class GroupCoordinatorShard:
                 self.classic_groups[group_id] = self._restore_classic_group(group_id, parse_group_value(record.value))
         elif record_type in CONSUMER_GROUP_RECORD_TYPES:
             self._consumer_replayer.apply(record_type, record)
+        elif record_type in DORMANT_GROUP_RECORD_TYPES:
+            self._dormant_groups.replay(record_type, record)
 
     def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
         self.offsets.replay(key, committed, producer_id)
@@ -307,6 +313,9 @@ class GroupCoordinatorShard:
 
     def join(self, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
         """Dispatch JoinGroup by group type."""
+        if request.group_id in self._dormant_groups:
+            respond(JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, ""))
+            return CoordinatorResult(None)
         group = self.consumer_groups.get(request.group_id)
         admit_join(self._limits, self.find_group(request.group_id), request)
         if group is None:
@@ -406,6 +415,8 @@ class GroupCoordinatorShard:
     def _build_commit_result(
         self, request: CommitRequest, *, is_transactional: bool
     ) -> CoordinatorResult[list[ErrorCode]]:
+        if request.group_id in self._dormant_groups.share_keys_by_group:
+            raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
         now_ms = self._now_ms()
         has_expiry = request.retention_time_ms != NO_RETENTION_TIME
         expire_timestamp_ms = min(now_ms + request.retention_time_ms, (1 << 63) - 1) if has_expiry else NO_TIMESTAMP
@@ -484,6 +495,8 @@ class GroupCoordinatorShard:
         offset_count = group_count = 0
         for group in list(self.all_groups()):
             group_id = group.group_id
+            if group_id in self._dormant_groups:
+                continue  # its members cannot commit until Kafka serves the group again
             expired = list(expired_offsets(group, self.offsets, now_ms=now_ms, retention_ms=retention_ms))
             remaining_count = sum(map(len, self.offsets.get_group_offsets(group_id).values())) - len(expired)
             yield from map(offset_tombstone, expired)
@@ -504,30 +517,38 @@ class GroupCoordinatorShard:
     def delete_groups(self, group_ids: Sequence[str]) -> CoordinatorResult[dict[str, ErrorCode]]:
         """Delete empty groups and their offsets, responding with one error code per group."""
         codes: dict[str, ErrorCode] = {}
-        groups: list[AnyGroup] = []
+        groups: dict[str, AnyGroup | None] = {}
         for group_id in group_ids:
             group = self.find_group(group_id)
             try:
-                if group is None:
+                if group is not None:
+                    group.validate_delete_group()
+                elif group_id not in self._dormant_groups.streams_keys_by_group:
                     raise GroupIdNotFound(group_id)
-                group.validate_delete_group()
             except CoordinatorError as error:
                 codes[group_id] = self._to_error_code(error)
                 continue
             codes[group_id] = ErrorCode.NONE
-            groups.append(group)
+            groups[group_id] = group
         return bulk_result(codes, self._group_tombstones(groups))
 
-    def _group_tombstones(self, groups: list[AnyGroup]) -> Iterator[CoordinatorRecord]:
-        for group in groups:
-            yield from self._count_deletions(self.offsets.tombstones_for_group(group.group_id))
-            yield from list(_group_metadata_tombstones(group))
+    def _group_tombstones(self, groups: dict[str, AnyGroup | None]) -> Iterator[CoordinatorRecord]:
+        for group_id, group in groups.items():
+            yield from self._count_deletions(self.offsets.tombstones_for_group(group_id))
+            yield from self._dormant_groups.streams_tombstones(group_id)
+            if group is not None:
+                yield from list(_group_metadata_tombstones(group))
 
-    def delete_empty_consumer_group(self, group_id: str) -> CoordinatorResult[None]:
-        """Delete an empty consumer group, keeping its offsets, before a classic member joins."""
+    def has_replaceable_group(self, group_id: str) -> bool:
+        """Return whether the id belongs to a streams group or an empty consumer group."""
+        group = self.consumer_groups.get(group_id)
+        return group_id in self._dormant_groups.streams_keys_by_group or (group is not None and group.is_empty)
+
+    def delete_replaceable_group(self, group_id: str) -> CoordinatorResult[None]:
+        """Delete a streams group or an empty consumer group, keeping its offsets, before a classic member joins."""
         group = self.consumer_groups.get(group_id)
         if group is None or not group.is_empty:
-            return CoordinatorResult(None)
+            return bulk_result(None, iter(self._dormant_groups.streams_tombstones(group_id)))
         return CoordinatorResult(None, list(consumer_group_tombstones(group)))
 
 

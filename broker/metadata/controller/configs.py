@@ -219,8 +219,11 @@ def _alter_topic_configs(
     resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
 ) -> dict[str, str]:
     values = _apply_changes(resource_change, current, TOPIC_KEYS.get, _NOT_A_LIST_TEMPLATE)
+    # Keys that another Kafka release stored, such as message.format.version, are kept and do not block updates.
+    unknown = {key: text for key, text in current.items() if key not in TOPIC_KEYS and values.get(key) == text}
     try:
-        return validate_topic_configs(values, resolver, current)
+        known = {key: text for key, text in values.items() if key not in unknown}
+        return validate_topic_configs(known, resolver, current) | unknown
     except InvalidConfig as error:
         raise InvalidConfiguration(str(error)) from error
 

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from types import NoneType
 from typing import NamedTuple, TypeVar
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
@@ -53,7 +54,13 @@ from odradek.broker.metadata.controller.topics import (
     plan_create_topics,
     plan_delete_topics,
 )
-from odradek.broker.metadata.errors import ControllerClosed, MetadataError, TopicDeletionDisabled
+from odradek.broker.metadata.errors import (
+    ControllerClosed,
+    MetadataError,
+    ThrottlingQuotaExceeded,
+    TopicAlreadyExists,
+    TopicDeletionDisabled,
+)
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.log import MetadataLog, Voter
@@ -81,6 +88,7 @@ R = TypeVar("R")
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
 
+AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
 
@@ -168,6 +176,7 @@ class Controller:
         self._started = False
         # Held from planning to appending, so that the pending image cannot change in between.
         self._write_lock = asyncio.Lock()
+        self._next_auto_create_warning_ns = clock.monotonic_ns()
 
     @property
     def epoch(self) -> int:
@@ -393,7 +402,24 @@ class Controller:
             async for name in sliced(dict.fromkeys(names))
             if name not in self._pending_image.topics_by_name
         ]
-        return await self.create_topics(missing, charge_quota=charge_quota)
+        results = await self.create_topics(missing, charge_quota=charge_quota)
+        failed = [
+            result
+            for result in results
+            if not isinstance(result.error, (NoneType, ThrottlingQuotaExceeded, TopicAlreadyExists))
+        ]
+        if failed and (now_ns := self._clock.monotonic_ns()) >= self._next_auto_create_warning_ns:
+            # Clients only see an unknown topic, so the log is the only place that has the cause.
+            self._next_auto_create_warning_ns = now_ns + AUTO_CREATE_WARNING_INTERVAL_NS
+            config = self._topic_policy.broker_config
+            logger.warning(
+                "cannot auto-create topic topic=%s default.replication.factor=%d num.partitions=%d reason=%s",
+                failed[0].name,
+                config.default_replication_factor,
+                config.num_partitions,
+                failed[0].error,
+            )
+        return results
 
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
         """Record the log directories of this broker's replicas.

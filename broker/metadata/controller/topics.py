@@ -63,7 +63,7 @@ INTERNAL_TOPIC_CONFIGS: Mapping[str, tuple[tuple[str, str], ...]] = {
     ),
     SHARE_GROUP_STATE: (
         ("cleanup.policy", "delete"),
-        ("compression.type", "uncompressed"),
+        ("compression.type", "producer"),
         ("min.insync.replicas", "1"),
         ("retention.ms", "-1"),
     ),

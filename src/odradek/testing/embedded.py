@@ -33,8 +33,8 @@ START_TIMEOUT_S = 30.0
 LOG_DIR_KEYS = ("log.dirs", "log.dir")
 LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
-EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "0"}
-"""Defaults that differ from those of `odradek serve`: a group's first rebalance is not delayed."""
+EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100"}
+"""Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance."""
 
 
 class _Runner(Protocol):

@@ -407,8 +407,7 @@ MEMORY_LIMIT = _metric(
 PAGE_CACHE_BUDGET = _metric(
     "odradek_log_page_cache_budget_bytes",
     MetricType.GAUGE,
-    "Default limit on written log data kept in the page cache (odradek.log.page.cache.budget.bytes); -1 means "
-    "unlimited",
+    "Limit on written log data kept in the page cache (odradek.log.page.cache.budget.bytes); -1 means unlimited",
 )
 
 # --- scheduled delivery ---

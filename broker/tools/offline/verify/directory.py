@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from odradek import _platform
@@ -18,6 +19,7 @@ from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets
 from odradek.storage.checkpoints.metadata_files import MetaProperties, read_meta_properties
+from odradek.storage.dirs.loader import holds_log
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment.names import (
@@ -104,6 +106,9 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
             if parsed is not None and parsed.suffix in _INACTIVE_DIR_SUFFIXES:
                 findings.add_info("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
             elif parsed is not None and parsed.tp is not None:
+                with suppress(OSError):  # reported when the log is checked
+                    if parsed.tp not in checkpoints[RECOVERY_POINT_CHECKPOINT] and not holds_log(fs, full_path):
+                        continue
                 logs.append(DiscoveredLog(parsed.tp, full_path, parsed.suffix))
         elif entry.name.endswith(TMP_SUFFIX):
             findings.add_info("leftover", full_path, "temporary file from an interrupted write")

@@ -6,10 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from odradek.broker.tools.offline.dump.decoders import (
-    decode_coordinator_record,
     decode_kraft_control_value,
-    group_record_types,
-    transaction_record_types,
 )
 from odradek.broker.tools.offline.readers import KRAFT_CONTROL_TYPES, MAX_BUFFERED_BYTES, TXN_MARKER_TYPES, FileBatch
 from odradek.broker.tools.offline.verify.context import LogContentType
@@ -21,6 +18,7 @@ from odradek.protocol.records.errors import DecompressedTooLarge, RecordsError
 from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.protocol.records.record import Record, iter_uncompressed_records, read_uncompressed_records
 from odradek.protocol.records.scan import scan_records
+from odradek.protocol.stored.coordinator import decode_coordinator_record, group_record_types, transaction_record_types
 from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record
 
 _MARKER_VALUE_BYTES = 6

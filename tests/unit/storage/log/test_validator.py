@@ -327,9 +327,8 @@ def test_lz4_with_legacy_frame_checksum_is_rejected():
     assert_rejected(CorruptRecord, modify_batch(plain, payload=bytes(frame), attributes=3))
 
 
-def test_decompression_bomb_is_rejected(monkeypatch):
-    monkeypatch.setattr("odradek.storage.log.validator.MAX_DECOMPRESSED_BYTES", 1 << 20)
-    config = LogConfig(max_message_bytes=200_000)
+def test_decompression_bomb_is_rejected():
+    config = LogConfig(max_message_bytes=200_000, max_decompressed_batch_bytes=1 << 20)
     for codec in (CompressionType.GZIP, CompressionType.ZSTD):
         batch = make_batch(bytes(3 << 20), codec=codec)
         assert_rejected(InvalidRecord, batch, config)

@@ -1,0 +1,132 @@
+"""The procedures of the migration guide, with Apache Kafka on the other side."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support import batches, java, tool_host
+from tests.support.admin import describe_configs, set_configs
+from tests.support.batches import Record
+from tests.support.broker import ROOT, BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.consumer_groups import RawConsumerMember
+from tests.support.groups import RawClassicMember, find_coordinator
+from tests.support.offsets import commit, fetch_committed
+from tests.support.raw_client import RawClient, eventually
+
+pytestmark = pytest.mark.jvm
+
+PROPERTIES = {
+    "offsets.topic.num.partitions": "1",
+    "share.coordinator.state.topic.num.partitions": "1",
+    "broker.session.timeout.ms": "3000",
+    "broker.heartbeat.interval.ms": "200",
+    "log.cleaner.backoff.ms": "100",
+    "metadata.log.max.record.bytes.between.snapshots": "100",
+    "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "super.users": "User:ANONYMOUS",
+    "odradek.allow.unsupported": "acls",
+}
+OFFSETS = "__consumer_offsets"
+
+
+def connect(broker: BrokerProcess) -> RawClient:
+    return RawClient((broker.host, broker.port))
+
+
+def join_streams_group(client: RawClient, group: str) -> None:
+    unused = ("source_topic_regex", "state_changelog_topics", "repartition_sink_topics", "repartition_source_topics")
+    subtopology = {"subtopology_id": "0", "source_topics": ["in"], "copartition_groups": []} | dict.fromkeys(unused, ())
+    response = client.request(
+        "streams_group_heartbeat",
+        0,
+        group_id=group,
+        member_id="m",
+        member_epoch=0,
+        endpoint_information_epoch=0,
+        rebalance_timeout_ms=60_000,
+        topology={"epoch": 0, "subtopologies": [subtopology]},
+        active_tasks=[],
+        standby_tasks=[],
+        warmup_tasks=[],
+        process_id="p",
+    )
+    assert response.error_code == 0, response
+
+
+def describe_state(broker: BrokerProcess) -> list[str]:
+    commands = (
+        "kafka-acls --list",
+        "kafka-configs --describe --entity-type users",
+        "kafka-share-groups --describe --group share",
+    )
+    return [tool_host.run(*command.split(), "--bootstrap-server", broker.bootstrap) for command in commands]
+
+
+def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: BrokerSwitcher) -> None:
+    broker = switch_broker(KafkaProcess)
+    with connect(broker) as client:
+        client.create_topic("in")
+        client.append("in", batches.from_values(*"abcde"))
+        for group in ("kept", "joined", "deleted"):
+            commit(client, group, "in", 2)
+            join_streams_group(client, group)
+    for command in (
+        "kafka-acls --add --allow-principal User:alice --operation Read --topic in",
+        "kafka-configs --alter --user alice --add-config SCRAM-SHA-256=[password=secret]",
+        "kafka-share-groups --reset-offsets --group share --topic in --to-latest --execute",
+    ):
+        tool_host.run(*command.split(), "--bootstrap-server", broker.bootstrap)
+    before = acls, users, share_offsets = describe_state(broker)
+    assert "alice" in acls and "SCRAM" in users and " 5 " in share_offsets
+    broker.stop()
+    metadata_dir = broker.log_directories[0] / "__cluster_metadata-0"
+    kafka_snapshot = max(metadata_dir.glob("*.checkpoint"))
+
+    broker = switch_broker(BrokerProcess)
+    with connect(broker) as client:
+        find_coordinator(client, "share")
+        for group in ("share", "kept"):
+            assert RawConsumerMember(client, group, "m").join("in").error_code == 69
+        set_configs(client, OFFSETS, segment_ms="1", min_cleanable_dirty_ratio="0")
+        uncompacted = client.fetch_all(OFFSETS)
+        eventually(lambda: commit(client, "kept", "in", 3) or not client.fetch_all(OFFSETS).startswith(uncompacted))
+        # Kafka checks the order of the following tombstones only if the records that they delete still exist.
+        set_configs(client, OFFSETS, segment_ms="3600000")
+        RawClassicMember(client, "joined").become_stable()
+        assert client.request("delete_groups", 2, groups_names=["deleted"]).results[0].error_code == 0
+        assert RawConsumerMember(client, "deleted", "m").join("in").error_code == 0
+    broker.stop()
+    assert max(metadata_dir.glob("*.checkpoint")) > kafka_snapshot
+
+    broker = switch_broker(KafkaProcess)
+    with connect(broker) as client:
+        assert [fetch_committed(client, group, "in")[0] for group in ("kept", "joined", "deleted")] == [3, 2, -1]
+        listed = client.request("list_groups", 5, states_filter=[], types_filter=[]).groups
+    types = {group.group_id: group.group_type for group in listed}
+    assert types == {"share": "share", "kept": "streams", "joined": "classic", "deleted": "consumer"}
+    assert describe_state(broker) == before
+
+
+def test_mirror_maker_config_copies_records_and_group_offsets(
+    switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
+) -> None:
+    old, new = switch_broker(KafkaProcess), broker_factory({})
+    config = (ROOT / "docs/how-to/migrate.md").read_text().split("```properties")[1].split("```")[0]
+    path = tmp_path / "mm2.properties"
+    path.write_text(config.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap))
+    records = [Record(b"\xff\t\n", b"a", timestamp=now, headers=((b"h", b"v"),)), Record(None, b"b", timestamp=now)]
+    with connect(old) as source, connect(new) as target, (tmp_path / "mm2.log").open("w") as log:
+        source.create_topic("orders", cleanup_policy="compact")
+        source.append("orders", batches.build(records))
+        commit(source, "billing", "orders", 2)
+        command = java.command_line("org.apache.kafka.connect.mirror.MirrorMaker", str(path))
+        with subprocess.Popen(command, stdout=log, stderr=log) as process:
+            try:
+                eventually(lambda: fetch_committed(target, "billing", "orders")[0] == 2, timeout_s=120, interval_s=0.2)
+            finally:
+                process.kill()
+        assert batches.parse_records(target.fetch_all("orders")) == batches.parse_records(source.fetch_all("orders"))
+        assert describe_configs(target, "orders", "cleanup.policy")["cleanup.policy"][0] == "compact"
