@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Mapping
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -101,7 +102,7 @@ class ManualTimer(NamedTuple):
 
 def topic_id_for(name: str, incarnation: int = 1) -> bytes:
     """Return a deterministic topic id for a topic name."""
-    return name.encode().ljust(15, b".")[:15] + bytes([incarnation])
+    return sha256(f"{name}/{incarnation}".encode()).digest()[:16]
 
 
 def broker_image(node_id: int) -> BrokerImage:

@@ -274,7 +274,7 @@ def test_empty_time_index_is_rebuilt_if_records_have_timestamps(open_log):
 
 @pytest.mark.parametrize("damage", ["crc", "torn", "zeros", "length"])
 @pytest.mark.parametrize("magic", [0, 1])
-def test_recovery_truncates_at_first_corrupt_message(open_legacy_log, magic, damage):
+def test_recovery_truncates_after_a_lost_write_and_skips_other_corrupt_messages(open_legacy_log, magic, damage):
     good = b"".join(legacy_message(b"v" * 30, magic=magic, offset=offset, timestamp=NOW) for offset in range(5))
     bad = bytearray(legacy_message(b"v" * 30, magic=magic, offset=5, timestamp=NOW))
     if damage == "crc":
@@ -286,8 +286,11 @@ def test_recovery_truncates_at_first_corrupt_message(open_legacy_log, magic, dam
     else:
         bad[8:12] = struct.pack(">i", 13)
     log = open_legacy_log({0: good + bytes(bad) + legacy_message(b"later", magic=magic, offset=6)})
-    assert log.log_end_offset == 5
-    assert log.size_bytes == len(good)
+    if damage == "zeros":
+        assert (log.log_end_offset, log.size_bytes) == (5, len(good))
+    else:
+        assert log.log_end_offset == 7
+        assert [found[:4] for _, found in log.damaged_ranges()] == [(len(good), len(bad), 5, 6)]
 
 
 def test_recovery_truncates_at_non_increasing_offset(open_legacy_log):
