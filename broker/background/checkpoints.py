@@ -106,6 +106,7 @@ class CheckpointScheduler:
         for partition in tuple(self._partitions):
             if partition.log.durability.has_unflushed_data and not partition.log.is_closed:
                 await self._flusher.flush(partition)
+        await self.checkpoint_high_watermarks()  # recovery reserves missing offsets only if both checkpoints have them
         await self._checkpoint_recovery_points()
 
     async def checkpoint_if_requested(self) -> None:

@@ -289,9 +289,9 @@ class _Scanner:
         if epoch in (previous, -1):
             return epoch
         neighbour = previous
+        if following is not None and previous < epoch == following.leader_epoch:
+            return epoch  # two batches outweigh the checkpoint that `limit` comes from
         if following is not None and max(previous, 0) <= following.leader_epoch <= limit:
-            if following.leader_epoch == epoch:
-                return epoch
             third = self._batch_after(following)
             if (third is None or third.leader_epoch != epoch) and self._has_valid_crc(following):
                 limit = following.leader_epoch

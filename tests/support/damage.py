@@ -35,6 +35,7 @@ PROPERTIES = {
     "log.flush.interval.messages": "1",
     "log.flush.offset.checkpoint.interval.ms": "50",
     "log.index.size.max.bytes": "1024",
+    "replica.high.watermark.checkpoint.interval.ms": "3600000",  # it must also be written with the recovery points
     "log.initial.task.delay.ms": "0",
 }
 BATCH_FIELD_SIZES = (8, 4, 4, 1, 4, 2, 4, 8, 8, 8, 2, 4, 4)
@@ -88,8 +89,14 @@ def create_images(directory: Path) -> dict[str, Image]:
                 return None
             finally:
                 broker.resume()
-            lines = image["recovery-point-offset-checkpoint"].decode().splitlines()
-            is_flushed = all(f"{log[:-2]} 0 {end_offset(log_batches(image, log))}" in lines for log in LOGS[:-1])
+            lines = (
+                (image["recovery-point-offset-checkpoint"] + image["replication-offset-checkpoint"])
+                .decode()
+                .splitlines()
+            )
+            is_flushed = all(
+                lines.count(f"{log[:-2]} 0 {end_offset(log_batches(image, log))}") == 2 for log in LOGS[:-1]
+            )
             return image if is_flushed else None
 
         unclean = eventually(read_if_flushed, what="the recovery points")

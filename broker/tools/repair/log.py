@@ -2,6 +2,10 @@
 
 Lost offsets are filled with placeholders: empty batches, like those that compaction leaves. Consumers skip them, and
 both Odradek and Kafka derive the same log end offset from them as from the lost batches, so no offset is reused.
+
+Without its marker, a transaction would merge with the producer's next one and take that one's outcome. Every
+transaction whose marker may be lost is therefore aborted. A missing entry in the transaction index does not prove a
+commit, because the index has no checksum and may have been rebuilt since the damage occurred.
 """
 
 from __future__ import annotations
@@ -16,10 +20,10 @@ from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCont
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.records import RecordChecker
 from odradek.broker.tools.repair.plan import Change, RepairError, save_original
-from odradek.broker.tools.repair.transactions import MARKER_BYTES, build_abort, is_data_batch, restore_marker
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import CODEC_MASK, MAGIC_V2, BatchHeader, parse_header, patch_offset_and_epoch
 from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
+from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.record import iter_records
 from odradek.protocol.stored.cluster import NoOpRecord
 from odradek.protocol.stored.framing import encode_metadata_record
@@ -34,7 +38,8 @@ from odradek.storage.segment import names
 from odradek.storage.segment.damage import MAX_EPOCH, UNUSED_SPACE, WINDOW_BYTES, DamagedRange, iter_segment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import BatchView, LogFile
-from odradek.storage.segment.txn_index import ENTRY
+from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged
+from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 
 _NO_OPS_PER_BATCH = 1000
 
@@ -54,6 +59,8 @@ class LogRepair:
         fs: File system.
         context: The log's directory and expected state.
         recorded_end_offsets: The offsets up to which the log was flushed, according to different files.
+        high_watermark: The checkpointed high watermark, below which records may have been flushed too.
+        cleaner_offset: The offset up to which the log has been compacted.
 
     Attributes:
         changes: What `apply` does.
@@ -61,10 +68,21 @@ class LogRepair:
         epoch: The leader epoch of the last batch.
     """
 
-    def __init__(self, fs: FileSystem, context: LogCheckContext, recorded_end_offsets: list[int]) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        context: LogCheckContext,
+        recorded_end_offsets: list[int],
+        *,
+        high_watermark: int,
+        cleaner_offset: int,
+    ) -> None:
         self._fs = fs
         self.context = context
         self._recorded_end_offsets = sorted(recorded_end_offsets)
+        self._high_watermark = high_watermark
+        self._cleaner_offset = cleaner_offset
+        self._marked_segments = list_marked_segments(fs, context.directory)
         self.segments = list_files(fs, context.directory, names.LOG_SUFFIX)
         self.changes: list[Change] = []
         self.end_offset = 0
@@ -74,7 +92,7 @@ class LogRepair:
         self._pending_aborts: set[int] = set()  # producers for whose abort marker no lost offset was left
         # The state of the segment being planned.
         self._log = LogFile(fs, "", 0)
-        self._indexed_aborts: dict[int, int] = {}  # marker offset -> producer id
+        self._indexed_aborts: list[AbortedTxn] = []
         self._damage: list[DamagedRange] = []  # since the last intact batch
 
     # --- planning ---
@@ -92,11 +110,10 @@ class LogRepair:
     def _plan_segment(self, base_offset: int, next_base_offset: int | None, on_progress: Callable[[int], None]) -> None:
         log = self._log
         self.end_offset = base_offset
-        self._indexed_aborts = {}
+        self._indexed_aborts = []
         with suppress(FileNotFoundError):
             data = self._fs.read_file(log.path.removesuffix(names.LOG_SUFFIX) + names.TXN_INDEX_SUFFIX)
-            entries = ENTRY.iter_unpack(data[: len(data) - len(data) % ENTRY.size])
-            self._indexed_aborts = {last_offset: producer_id for _, producer_id, _, last_offset, _ in entries}
+            self._indexed_aborts = decode_aborted_txns(data)
         limit = self._find_offset_limit() if next_base_offset is None else next_base_offset
         for item in iter_segment(log, base_offset, limit, max_epoch=self._read_max_epoch(limit)):
             on_progress(item.size)
@@ -112,9 +129,12 @@ class LogRepair:
             else:
                 self._damage.append(item)
         end_offset = self._find_end_offset() if next_base_offset is None else next_base_offset
-        self._close_gap(
-            log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_log_end=next_base_offset is None
+        is_loss = (  # compaction cannot explain offsets that are missing at the end of this segment
+            next_base_offset is None
+            or (base_offset in self._marked_segments and base_offset >= self._cleaner_offset)
+            or any(self.end_offset <= txn.last_offset < end_offset for txn in self._indexed_aborts)
         )
+        self._close_gap(log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_loss=is_loss)
         if next_base_offset is None:
             for producer_id in sorted(self._pending_aborts):
                 marker = self._abort(self._producers.producers[producer_id], log.size, self.end_offset)
@@ -142,7 +162,7 @@ class LogRepair:
         if self.context.had_clean_shutdown or (end_offset is not None and end_offset <= self.context.recovery_point):
             with suppress(CorruptCheckpoint, IndexError):
                 path = os.path.join(self.context.directory, names.LEADER_EPOCH_CHECKPOINT)
-                return read_leader_epochs(self._fs, path)[-1][0]
+                return max(read_leader_epochs(self._fs, path)[-1][0], self.epoch)
         return MAX_EPOCH
 
     def _find_end_offset(self) -> int:
@@ -151,14 +171,15 @@ class LogRepair:
         end_offset = max(self.end_offset, recorded[len(recorded) // 2] if recorded else 0)  # outvotes a corrupt file
         if not self._damage or self._damage[0].reason == UNUSED_SPACE:
             return end_offset
-        damage = self._damage[0]
+        damage, end_offset = self._damage[0], max(end_offset, self._high_watermark)
         if (header := damage.header) is not None:  # a complete batch may have been flushed after the last checkpoint
             if header.record_count == header.last_offset_delta + 1 > 0:
                 return max(end_offset, self.end_offset + header.record_count)
             if end_offset == self.end_offset:
                 counts = (header.record_count, header.last_offset_delta + 1)
                 return end_offset + max((count for count in counts if 0 < count < damage.size), default=damage.size)
-        if self.context.had_clean_shutdown and not recorded:
+        is_marked = max(self.segments) in self._marked_segments
+        if end_offset == self.end_offset and (is_marked or (self.context.had_clean_shutdown and not recorded)):
             return end_offset + damage.size  # an estimate: one offset for each byte
         return end_offset
 
@@ -196,13 +217,11 @@ class LogRepair:
         replay_batch(self._producers, header, data)
         self.end_offset = header.next_offset
 
-    def _close_gap(self, end_position: int, end_offset: int, *, is_log_end: bool = False) -> None:
+    def _close_gap(self, end_position: int, end_offset: int, *, is_loss: bool = False) -> None:
         """Replace the damaged bytes and missing offsets between the last intact batch and the given point."""
         damage, self._damage = self._damage, []
         offsets = range(self.end_offset, end_offset)
-        is_expected = (self.context.may_have_gaps and not is_log_end) or end_offset <= self.context.log_start_offset
-        if end_position == self._log.size and any(offset in offsets for offset in self._indexed_aborts):
-            is_expected = False  # compaction would have removed the index entry with the marker
+        is_expected = (self.context.may_have_gaps and not is_loss) or end_offset <= self.context.log_start_offset
         if not damage and (not offsets or is_expected):
             return
         position = damage[0].position if damage else end_position
@@ -212,6 +231,7 @@ class LogRepair:
         data = b""
         for offset, marker in sorted(self._plan_markers(damage, position, offsets).items()):
             data += self._fill(position, offset, reason) + self._append(marker)
+            self._report("lost", position, f"{reason}; now an abort marker", range(offset, offset + 1))
         self._edit(position, end_position - position, data + self._fill(position, end_offset, reason))
 
     def _plan_markers(self, damage: list[DamagedRange], position: int, offsets: range) -> dict[int, bytearray]:
@@ -219,32 +239,38 @@ class LogRepair:
         producers = {key: entry for key, entry in self._producers.producers.items() if entry.has_ongoing_transaction}
         if not producers or not offsets:
             return {}
-        head = self._log.read(position, MARKER_BYTES)
-        if len(offsets) == 1 and damage and damage[0].size == MARKER_BYTES:
-            candidates = [entry for key, entry in producers.items() if key not in self._pending_aborts]
-            if (marker := restore_marker(head, candidates)) is not None:
-                self._report("restored", position, "transaction marker", offsets)
-                return {offsets.start: marker}
         markers = {}
-        for offset, producer_id in self._indexed_aborts.items():
-            if offset in offsets and producer_id in producers:
-                self._report("restored", position, "abort marker", range(offset, offset + 1))
-                self._pending_aborts.discard(producer_id)
-                markers[offset] = build_abort(producers.pop(producer_id))
-        if len(markers) == len(offsets) or (damage and is_data_batch(damage[0], head, len(offsets))):
+        indexed = [txn for txn in self._indexed_aborts if txn.last_offset in offsets]
+        for txn in indexed:
+            producer = producers.get(txn.producer_id)
+            if producer and txn.first_offset <= producer.current_txn_first_offset and txn.last_offset not in markers:
+                del producers[txn.producer_id]
+                markers[txn.last_offset] = self._abort(producer, position, txn.last_offset, "is in the index of aborts")
+        header = damage[0].header if damage and not damage[0].may_hold_marker else None
+        is_one_data_batch = header is not None and (
+            self.context.may_have_gaps or len(offsets) in (header.record_count, header.last_offset_delta + 1)
+        )
+        if is_one_data_batch or len(indexed) == len(markers) == len(offsets):
             return markers
         self._pending_aborts.update(producers)
         free_offsets = (offset for offset in offsets if offset not in markers)
         for producer, offset in zip(producers.values(), free_offsets, strict=False):
-            self._report("lost", position, "replaced by an abort marker", range(offset, offset + 1))
             markers[offset] = self._abort(producer, position, offset)
         return markers
 
-    def _abort(self, producer: ProducerStateEntry, position: int, offset: int) -> bytearray:
+    def _abort(
+        self, producer: ProducerStateEntry, position: int, offset: int, reason: str = "may have lost its marker"
+    ) -> bytearray:
         self._pending_aborts.discard(producer.producer_id)
-        description = f"transaction of producer {producer.producer_id}, whose marker may be lost"
+        description = f"the transaction of producer {producer.producer_id} {reason}"
         self._report("aborted", position, description, range(producer.current_txn_first_offset, offset))
-        return build_abort(producer)
+        return build_marker(
+            is_abort=True,
+            producer_id=producer.producer_id,
+            producer_epoch=producer.producer_epoch,
+            coordinator_epoch=max(producer.coordinator_epoch, 0),
+            timestamp=producer.last_timestamp,
+        )
 
     def _fill(self, position: int, end_offset: int, reason: str) -> bytes:
         """Return placeholders for the offsets up to `end_offset`, and report these as lost."""
@@ -300,7 +326,7 @@ class LogRepair:
                     save_original(fs, path)
                 fs.unlink(path)
         fs.unlink(os.path.join(directory, names.LEADER_EPOCH_CHECKPOINT))
-        # 3. Loading rebuilds them.
+        # 3. Loading rebuilds them, and clears the broker's record of the damage.
         PartitionLog.open(fs, SystemClock(), SystemRng(), directory, self.context.tp, LogConfig()).close()
         for entry in fs.list_dir(directory):
             if entry.is_file:
@@ -321,6 +347,11 @@ class LogRepair:
         save_original(fs, path)
         fs.rename(temporary_path, path)
         fs.sync_dir(self.context.directory)
+
+
+def list_marked_segments(fs: FileSystem, directory: str) -> set[int]:
+    """Return the base offsets of the segments in which the broker has found damage."""
+    return list_damaged(fs, directory) if fs.exists(os.path.join(directory, QUARANTINE_DIR)) else set()
 
 
 def list_files(fs: FileSystem, directory: str, extension: str) -> dict[int, str]:

@@ -16,7 +16,7 @@ from odradek.broker.tools.offline.verify.context import LogCheckContext, LogChec
 from odradek.broker.tools.offline.verify.directory import LogDirContents
 from odradek.broker.tools.offline.verify.findings import Finding
 from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationReport
-from odradek.broker.tools.repair.log import LogRepair, list_files
+from odradek.broker.tools.repair.log import LogRepair, list_files, list_marked_segments
 from odradek.broker.tools.repair.metadata import plan_snapshots
 from odradek.broker.tools.repair.plan import Change, RepairError, replace_saving_original
 from odradek.storage.checkpoints.checkpoint_file import format_offsets, replace_file
@@ -139,14 +139,22 @@ class LogDirRepairer:
             kinds.remove("partition-metadata")
             self._plan_topic_id(context)
         recorded = [context.recovery_point]
+        high_watermark = log_dir.checkpoints[names.HIGH_WATERMARK_CHECKPOINT].get(context.tp, 0)
         if context.had_clean_shutdown:
-            recorded.append(log_dir.checkpoints[names.HIGH_WATERMARK_CHECKPOINT].get(context.tp, 0))
+            recorded.append(high_watermark)
             recorded.append(max(list_files(fs, context.directory, names.SNAPSHOT_SUFFIX), default=0))
-        if not (kinds or is_interrupted or result.is_corrupt or context.recovery_point > result.end_offset):
+        is_damaged = result.is_corrupt or context.recovery_point > result.end_offset
+        if not (kinds or is_interrupted or is_damaged or list_marked_segments(fs, context.directory)):
             return result.end_offset
         if any(entry.name.endswith(names.SWAP_SUFFIX) for entry in fs.list_dir(context.directory)):
             raise RepairError("a compaction was interrupted; start and stop the broker to complete it")
-        log = LogRepair(fs, context, [offset for offset in recorded if offset > 0])
+        log = LogRepair(
+            fs,
+            context,
+            [offset for offset in recorded if offset > 0],
+            high_watermark=high_watermark,
+            cleaner_offset=log_dir.checkpoints[names.CLEANER_CHECKPOINT].get(context.tp, 0),
+        )
         if not log.segments:
             name = names.segment_file_name(max(recorded), names.LOG_SUFFIX)
             raise RepairError(f"all segments are missing; restore them, or create an empty file {name}")
