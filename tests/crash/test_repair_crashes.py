@@ -34,7 +34,7 @@ from tests.support.damage import (
 from tests.support.offsets import fetch_committed
 from tests.support.sample_data import connect
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.transactions import is_abort, read_committed
+from tests.support.transactions import is_abort, marker, read_committed
 
 
 @pytest.fixture
@@ -66,6 +66,21 @@ def test_wrong_epoch_checkpoint_changes_no_batch(images: dict[str, Image], tmp_p
     root = write_image(tmp_path / "data", {**images["clean"], f"{EVENTS}/leader-epoch-checkpoint": b"0\n1\n0 0\n"})
     assert repair(root, "--execute")[0] == 0
     assert log_batches(read_image(root), EVENTS) == log_batches(images["clean"], EVENTS)
+
+
+def test_gaps_left_by_compaction_abort_no_transaction(images: dict[str, Image], tmp_path: Path) -> None:
+    image = {"meta.properties": images["clean"]["meta.properties"], "cleaner-offset-checkpoint": b"0\n1\nevents 0 9\n"}
+    records = [batches.Record(b"committed")]
+    segments = {
+        f"{EVENTS}/{0:020}.log": batches.build(
+            records, attributes=batches.TRANSACTIONAL, producer_id=1, producer_epoch=0, base_sequence=0
+        ),
+        f"{EVENTS}/{5:020}.log": marker(producer_id=1, is_commit=True, offset=5, timestamp=1),
+        f"{EVENTS}/{9:020}.log": b"",
+    }
+    root = write_image(tmp_path / "data", image | segments)  # the indexes are missing
+    assert repair(root, "--execute")[0] == 0
+    assert {name: data for name, data in read_image(root).items() if name.endswith((".log", ".txnindex"))} == segments
 
 
 def test_lost_metadata_needs_consent(damaged: Image, tmp_path: Path) -> None:

@@ -327,7 +327,11 @@ class LogRepair:
                 fs.unlink(path)
         fs.unlink(os.path.join(directory, names.LEADER_EPOCH_CHECKPOINT))
         # 3. Loading rebuilds them, and clears the broker's record of the damage.
-        PartitionLog.open(fs, SystemClock(), SystemRng(), directory, self.context.tp, LogConfig()).close()
+        #    It must regard the whole log as flushed, or it would take a gap left by compaction for a crash.
+        config = LogConfig(flush_messages=1)
+        PartitionLog.open(
+            fs, SystemClock(), SystemRng(), directory, self.context.tp, config, high_watermark=self.end_offset
+        ).close()
         for entry in fs.list_dir(directory):
             if entry.is_file:
                 with closing(fs.open(os.path.join(directory, entry.name))) as file:
