@@ -197,6 +197,8 @@ def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
         initial_task_delay_ms=get("log.initial.task.delay.ms"),
         recovery_threads_per_data_dir=get("num.recovery.threads.per.data.dir"),
         dir_failure_timeout_ms=get("log.dir.failure.timeout.ms"),
+        dir_stall_timeout_ms=get("odradek.log.dir.stall.timeout.ms"),
+        dir_min_free_bytes=get("odradek.log.dir.min.free.bytes"),
         producer_id_expiration_ms=get("producer.id.expiration.ms"),
         producer_id_expiration_check_interval_ms=get("producer.id.expiration.check.interval.ms"),
     )

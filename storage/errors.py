@@ -10,6 +10,19 @@ DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, _platform.EUCLEAN))
 """Errnos that indicate a failed disk. Lack of space, memory or descriptors is excluded: it may be transient."""
 DESCRIPTOR_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE))
 """The process or the system has run out of file descriptors."""
+SPACE_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
+
+
+class DiskFull(OSError):
+    """An operation other than an fsync found no space, and may be retried."""
+
+
+class DiskBusy(OSError):
+    """The event loop gave up waiting for a read, which may be retried."""
+
+
+class SyncFailed(OSError):
+    """An fsync found no space. It must not be retried, because the kernel may have dropped the dirty pages."""
 
 
 class StorageError(Exception):
@@ -58,8 +71,14 @@ class StorageFailure(StorageError):
 
         An operation that can fail in this way must leave the log in a state from which it can be retried.
         """
-        cause = self.__cause__ or self.__context__  # mypyc ignores `raise ... from`
-        return isinstance(cause, OSError) and cause.errno in DESCRIPTOR_ERRNOS
+        cause = self.os_error
+        return cause is not None and (isinstance(cause, DiskFull | DiskBusy) or cause.errno in DESCRIPTOR_ERRNOS)
+
+    @property
+    def os_error(self) -> OSError | None:
+        """The error that caused the failure, if any."""
+        cause = self.__cause__ if self.__suppress_context__ else self.__context__  # mypyc ignores `raise ... from`
+        return cause if isinstance(cause, OSError) else None
 
 
 class DirLocked(StorageError):

@@ -22,6 +22,9 @@ ERROR_CODES: dict[type[BaseException], ErrorCode] = {
     # storage
     storage.OffsetOutOfRange: ErrorCode.OFFSET_OUT_OF_RANGE,
     storage.StorageFailure: ErrorCode.KAFKA_STORAGE_ERROR,
+    storage.DiskBusy: ErrorCode.KAFKA_STORAGE_ERROR,
+    storage.DiskFull: ErrorCode.KAFKA_STORAGE_ERROR,
+    storage.SyncFailed: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.LogClosed: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.DirLocked: ErrorCode.KAFKA_STORAGE_ERROR,
     storage.CorruptCheckpoint: ErrorCode.KAFKA_STORAGE_ERROR,

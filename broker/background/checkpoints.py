@@ -9,17 +9,19 @@ This module also schedules the purge, which unlinks deleted logs and segments on
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 
 from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.batching import CoalescingJob
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.stalls import PerDirJob
 from odradek.config.views import LONG_MAX, LogManagerConfig
+from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms
-from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +32,17 @@ CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
 
 PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
+
+
+def create_checkpoint_job(
+    logs: LogManager, partitions: PartitionManager, executors: Executors, write: Callable[[LogDir], None]
+) -> PerDirJob:
+    """Return a job that runs `write` for each directory, in a pool where it does not queue behind flushes."""
+    return PerDirJob(
+        logs.dirs,
+        lambda log_dir: executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", partial(write, log_dir)),
+        partitions.handle_storage_failure,
+    )
 
 
 class CheckpointScheduler:
@@ -59,10 +72,12 @@ class CheckpointScheduler:
         self._clock = clock
         self._config = config
         self._flusher = flusher
-        self.checkpoint_log_start_offsets = CoalescingJob(self._write_log_start_offsets)
-        self.checkpoint_high_watermarks = CoalescingJob(self._write_high_watermarks)
-        self._checkpoint_recovery_points = CoalescingJob(self._write_recovery_points)
-        self.purge = CoalescingJob(self._purge)
+        create_job = partial(create_checkpoint_job, logs, partitions, executors)
+        self.checkpoint_log_start_offsets = create_job(lambda log_dir: logs.checkpoint_log_start_offsets(log_dir))
+        self.checkpoint_high_watermarks = create_job(lambda log_dir: logs.checkpoint_high_watermarks(log_dir))
+        self._checkpoint_recovery_points = create_job(lambda log_dir: logs.checkpoint_recovery_points(log_dir))
+        self.purge = PerDirJob(logs.dirs, self._purge, partitions.handle_storage_failure)
+        self._due_unlinks: defaultdict[LogDir, list[Callable[[], None]]] = defaultdict(list)
         # Changes since the last checkpoint; set by on_future_log_flushed and on_log_moved.
         self._has_flushed_future_logs = False
         self._has_moved_logs = False
@@ -77,12 +92,13 @@ class CheckpointScheduler:
             self.on_log_moved()  # A crash right after a log directory move may have left stale checkpoint entries.
         config = self._config
         initial_delay_ms = config.initial_task_delay_ms
-        scheduler.schedule_periodic(
-            "recovery-points",
-            config.flush_offset_checkpoint_interval_ms,
-            self.flush_and_checkpoint,
-            initial_delay_ms=initial_delay_ms,
-        )
+        for log_dir in self._logs.dirs:
+            scheduler.schedule_periodic(
+                "recovery-points",
+                config.flush_offset_checkpoint_interval_ms,
+                partial(self.flush_and_checkpoint, log_dir),
+                initial_delay_ms=initial_delay_ms,
+            )
         scheduler.schedule_periodic(
             "recovery-points-after-rolls", CHECKPOINT_REQUEST_POLL_INTERVAL_MS, self.checkpoint_if_requested
         )
@@ -101,10 +117,11 @@ class CheckpointScheduler:
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
         scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
 
-    async def flush_and_checkpoint(self) -> None:
-        """Flush every log, then checkpoint the recovery points."""
+    async def flush_and_checkpoint(self, only: LogDir | None = None) -> None:
+        """Flush the logs of one or all directories, then checkpoint the recovery points."""
         for partition in tuple(self._partitions):
-            if partition.log.durability.has_unflushed_data and not partition.log.is_closed:
+            is_selected = only is None or self._logs.dir_for_partition(partition.tp) is only
+            if is_selected and partition.log.durability.has_unflushed_data and not partition.log.is_closed:
                 await self._flusher.flush(partition)
         await self.checkpoint_high_watermarks()  # recovery reserves missing offsets only if both checkpoints have them
         await self._checkpoint_recovery_points()
@@ -131,9 +148,6 @@ class CheckpointScheduler:
         """Request a rewrite of all checkpoint files because a log moved to another directory."""
         self._has_moved_logs = True
 
-    async def _write_recovery_points(self) -> None:
-        await self._try_io(self._logs.checkpoint_recovery_points)
-
     def flush_dirty_logs(self) -> None:
         """Request a flush of each log whose flush.ms has elapsed."""
         self._flusher.flush_dirty_logs(tuple(self._partitions))
@@ -144,18 +158,11 @@ class CheckpointScheduler:
         await self.checkpoint_log_start_offsets()
         await self.checkpoint_high_watermarks()
 
-    async def _write_high_watermarks(self) -> None:
-        await self._try_io(self._logs.checkpoint_high_watermarks)
-
-    async def _write_log_start_offsets(self) -> None:
-        """Checkpoint the log start offsets that cannot be derived from segment file names.
-
-        On return, every log start offset set before the call is durable or its directory is offline.
-        """
-        for _ in self._logs.dirs:
-            if await self._try_io(self._logs.checkpoint_log_start_offsets):
-                # All directories were written. After a failure, one directory is taken offline and the loop retries.
-                return
+    async def checkpoint_dir(self, log_dir: LogDir) -> None:
+        """Like `checkpoint_all` for one directory, but raise StorageFailure if its disk is stalled or full."""
+        await self._checkpoint_recovery_points.run_in(log_dir)
+        await self.checkpoint_log_start_offsets.run_in(log_dir)
+        await self.checkpoint_high_watermarks.run_in(log_dir)
 
     async def after_retention_check(self) -> None:
         """Unlink the deleted files whose delay has expired.
@@ -166,33 +173,25 @@ class CheckpointScheduler:
         if not self._config.flush_start_offset_checkpoint_interval_ms:
             await self.checkpoint_log_start_offsets()
 
-    async def _purge(self) -> None:
+    async def _purge(self, log_dir: LogDir) -> None:
         """Fsync the renames of deleted logs, then unlink the deleted logs and segments whose delay has expired.
 
-        Purges never run concurrently.
+        The purges of a directory never run concurrently.
         """
         due_ms = self._logs.deleted_logs.next_purge_ms()
         now_ms = monotonic_ms(self._clock)
         if due_ms is not None and due_ms <= now_ms:
-            await self._try_io(lambda: self._logs.deleted_logs.purge(now_ms))
-        for log_dir, unlink in self._logs.take_due_deletions(now_ms):
-            await self._try_io(unlink, pool=log_dir.path)
+            purge = partial(self._logs.deleted_logs.purge, now_ms, log_dir)
+            await self._executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", purge)
+        for owner, unlink in self._logs.take_due_deletions(now_ms):
+            self._due_unlinks[owner].append(unlink)
+        unlinks = self._due_unlinks[log_dir]
+        while unlinks:
+            await self._executors.run_io(log_dir.path, unlinks[0])
+            del unlinks[0]
 
     def expire_producers(self) -> None:
         """Remove producers that have been idle for longer than producer.id.expiration.ms."""
         now_ms = self._clock.now_ms()
         for partition in self._partitions:
             partition.log.expire_producers(now_ms)
-
-    async def _try_io(self, operation: Callable[[], object], *, pool: str = CHECKPOINT_POOL) -> bool:
-        """Run a storage operation in an executor and return whether it succeeded.
-
-        On failure the log directory is taken offline here, on the event loop thread, because no other thread may modify
-        the logs.
-        """
-        try:
-            await self._executors.run_io(pool, operation)
-        except StorageFailure as failure:
-            self._partitions.handle_storage_failure(failure)
-            return False
-        return True

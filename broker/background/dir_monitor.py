@@ -28,7 +28,9 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
 from odradek.storage.env.fs import DiskSpace
+from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
 from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
@@ -39,6 +41,11 @@ CHECK_INTERVAL_MS = 2_000
 A check costs only three system calls. For comparison, Kafka detects a failed directory when it checkpoints the high
 watermarks, every five seconds.
 """
+FULL_CHECK_INTERVAL_S = 0.25
+STALL_CHECK_INTERVAL_S = 0.1
+DEFAULT_MIN_FREE_BYTES = 256 * 1024 * 1024
+SMALL_DISK_DIVISOR = 50
+"""The default free space reserve and the emergency space each take at most 2% of a file system."""
 
 
 class LogDirReporter:
@@ -165,9 +172,13 @@ class LogDirMonitor:
         logs: Log manager that owns the directories.
         reporter: Notified when a check fails.
         executors: Executors for disk I/O.
+        min_free_bytes: The free space below which a directory is full, or -1 for the default.
     """
 
-    def __init__(self, logs: LogManager, reporter: LogDirReporter, executors: Executors) -> None:
+    def __init__(
+        self, logs: LogManager, reporter: LogDirReporter, executors: Executors, min_free_bytes: int = -1
+    ) -> None:
+        self._min_free_bytes = min_free_bytes
         self._logs = logs
         self._reporter = reporter
         self._executors = executors
@@ -182,7 +193,7 @@ class LogDirMonitor:
         """
         for log_dir in dict.fromkeys((*self._logs.dirs, metadata_dir)):
             if log_dir.is_online:
-                job = partial(self.check, log_dir)
+                job = partial(self._check_until_writable, log_dir)
                 scheduler.schedule_periodic(f"watch {log_dir.path}", CHECK_INTERVAL_MS, job, initial_delay_ms=0)
 
     @property
@@ -197,11 +208,97 @@ class LogDirMonitor:
         if not log_dir.is_online:
             return
         try:
-            self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(_check_dir, log_dir))
+            self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(self._check_dir, log_dir))
         except StorageFailure as failure:
             self._reporter.fail_log_dir(log_dir, failure)
 
+    async def _check_until_writable(self, log_dir: LogDir) -> None:
+        was_full = log_dir.disk.is_full  # a write found no space
+        await self.check(log_dir)
+        if not was_full and not log_dir.disk.is_full:
+            return
+        logger.warning("log directory full, rejecting produce requests dir=%s", log_dir.path)
+        while log_dir.disk.is_full and log_dir.is_online:
+            await asyncio.sleep(FULL_CHECK_INTERVAL_S)
+            await self.check(log_dir)
+        if log_dir.is_online:
+            logger.info("log directory has free space again dir=%s", log_dir.path)
 
-def _check_dir(log_dir: LogDir) -> DiskSpace:
-    log_dir.ensure_present()
-    return log_dir.disk_space()
+    def _check_dir(self, log_dir: LogDir) -> DiskSpace:
+        queue = log_dir.disk.queue
+        space: DiskSpace = self._measure(log_dir) if queue is None else queue.track(partial(self._measure, log_dir))
+        return space
+
+    def _measure(self, log_dir: LogDir) -> DiskSpace:
+        """Update whether the disk is full, and restore its emergency space. Blocks on disk I/O."""
+        log_dir.ensure_present()
+        space, disk = log_dir.disk_space(), log_dir.disk
+        limit_bytes = space.total_bytes // SMALL_DISK_DIVISOR
+        min_free_bytes = self._min_free_bytes if self._min_free_bytes >= 0 else min(DEFAULT_MIN_FREE_BYTES, limit_bytes)
+        disk.emergency_bytes = min(MAX_EMERGENCY_BYTES, limit_bytes)
+        if space.usable_bytes >= 2 * disk.emergency_bytes:
+            disk.allocate_emergency_space()
+        if space.usable_bytes < min_free_bytes:
+            disk.is_full = True
+        elif disk.is_full and space.usable_bytes >= min_free_bytes + disk.emergency_bytes:
+            try:
+                disk.is_full = disk.is_blocked or not log_dir.try_write()  # inodes or a quota may still be exhausted
+            except OSError as error:
+                raise StorageFailure(f"cannot write to {log_dir.path}: {error}", log_dir.path) from error
+        return space
+
+
+class DiskStallMonitor:
+    """Runs the I/O queues of the isolated disks, and marks a disk as stalled while an operation on it is overdue.
+
+    Args:
+        logs: Log manager that owns the directories.
+        partitions: Notified when a disk's state changes.
+        executors: Stop waiting for a stalled disk at shutdown.
+        timeout_ms: The age at which an operation is overdue.
+    """
+
+    def __init__(self, logs: LogManager, partitions: PartitionManager, executors: Executors, timeout_ms: int) -> None:
+        self._queues = {log_dir: log_dir.disk.queue for log_dir in logs.dirs if log_dir.disk.queue is not None}
+        self._partitions = partitions
+        self._executors = executors
+        self._timeout_s = timeout_ms / 1000
+        self._blocked_dirs: set[LogDir] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self.is_stopping = False  # a stalled directory then goes offline, so that the others can close cleanly
+
+    def start(self) -> None:
+        """Isolate the disks. Until then, startup waits for them."""
+        for queue in self._queues.values():
+            queue.start(asyncio.get_running_loop(), self._partitions.handle_storage_failure)
+        if self._queues:
+            # Freeing a large block raises glibc's trim threshold, so that queued writes reuse pages without faults.
+            bytes(MAX_QUEUED_BYTES)
+            self._check()
+
+    def close(self) -> None:
+        """Stop the queues, after the logs have been closed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for log_dir, queue in self._queues.items():
+            queue.stop()
+            if queue.blocked_seconds > STALL_CHECK_INTERVAL_S:
+                self._executors.abandon(log_dir.path)
+
+    def _check(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check)
+        for log_dir, queue in self._queues.items():
+            disk, seconds = log_dir.disk, queue.blocked_seconds
+            was_stalled, disk.is_stalled = disk.is_stalled, seconds >= self._timeout_s
+            if disk.is_stalled and not was_stalled:
+                logger.warning("log directory stalled dir=%s blocked_s=%.1f", log_dir.path, seconds)
+            elif was_stalled and not disk.is_stalled:
+                logger.info("log directory responds again dir=%s", log_dir.path)
+            if disk.is_blocked != (log_dir in self._blocked_dirs):
+                self._blocked_dirs ^= {log_dir}
+                for partition in self._partitions:
+                    if partition.log.disk is disk:
+                        partition.on_disk_state_changed()
+            if self.is_stopping and disk.is_blocked:
+                self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
+                self._executors.abandon(log_dir.path)

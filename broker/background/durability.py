@@ -38,6 +38,7 @@ from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
 
 NO_FLUSH_REQUESTED = -1
+FULL_DISK_BACKOFF_S = 0.25
 
 logger = logging.getLogger(__name__)
 
@@ -100,12 +101,13 @@ class DirectWriteScheduler:
 
     Unlike a page cache write, an O_DIRECT write blocks on the disk, so appends are batched. A write starts in the next
     event loop iteration and includes all appends up to then. Appends that arrive during a write share the next one. A
-    failed write takes the log directory offline.
+    write that finds the disk full is retried. Any other failure takes the log directory offline.
     """
 
     def __init__(self, runner: IoPlanRunner) -> None:
         self._runner = runner
         self._tasks = TaskOwner("direct writes")
+        self._is_closing = False
         self._writing_partitions: set[Partition] = set()
         self.latency_seconds = Histogram()
 
@@ -123,9 +125,14 @@ class DirectWriteScheduler:
         log = partition.log
         try:
             while (plan := log.direct_writes.plan()) is not None:
-                if not await self._runner.run(partition, log, plan, self.latency_seconds):
-                    log.direct_writes.on_write_failed(plan)
-                    return
+                while not await self._runner.run(partition, log, plan, self.latency_seconds):
+                    if self._is_closing and not log.is_closed:
+                        partition.fail_log_dir(StorageFailure("cannot complete a direct write at shutdown", log.path))
+                    if not log.is_closed:  # the disk is full
+                        await asyncio.sleep(FULL_DISK_BACKOFF_S)
+                    if log.is_closed:
+                        log.direct_writes.on_write_failed(plan)
+                        return
                 log.direct_writes.on_write_completed(plan)
                 partition.durability.on_written()
         except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
@@ -140,6 +147,7 @@ class DirectWriteScheduler:
 
     async def close(self) -> None:
         """Wait for all in-flight writes."""
+        self._is_closing = True
         await self._tasks.join()
 
 
@@ -184,6 +192,8 @@ class LogFlusher:
         self._tasks = TaskOwner("flushes")
         self._pending: dict[Partition, _PendingFlush] = {}
         self._slots_by_dir: dict[str, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, MAX_PLANNED_FLUSHES))
+        self._retrying: set[Partition] = set()
+        self._is_closing = False
         self._timers: dict[Partition, _FlushTimer] = {}
         self._has_flushed_sealed_segments = False  # reset by poll_sealed_segments_flushed
         self.latency_seconds = Histogram()
@@ -227,7 +237,7 @@ class LogFlusher:
                 return
             timer.handle.cancel()
             del self._timers[partition]
-        if partition in self._pending:
+        if partition in self._pending or partition in self._retrying:
             return
         delay_ms = partition.log.durability.ms_until_flush(self._now_ms())
         if delay_ms is not None:
@@ -262,6 +272,7 @@ class LogFlusher:
 
     async def close(self) -> None:
         """Cancel the timers and wait for all in-flight flushes."""
+        self._is_closing = True
         for timer in self._timers.values():
             timer.handle.cancel()
         self._timers.clear()
@@ -317,6 +328,18 @@ class LogFlusher:
             self._on_synced()
         else:
             log.durability.on_flush_failed(plan)
+            if not log.is_closed:  # the disk is full, and no fsync has failed
+                self._schedule_retry(partition)
+
+    def _schedule_retry(self, partition: Partition) -> None:
+        def retry() -> None:
+            self._retrying.discard(partition)
+            if not self._is_closing:
+                self.request_flush(partition, partition.log.log_end_offset)
+
+        if partition not in self._retrying:
+            self._retrying.add(partition)
+            asyncio.get_running_loop().call_later(FULL_DISK_BACKOFF_S, retry)
 
 
 class PageCacheEvictor:
@@ -333,9 +356,12 @@ class PageCacheEvictor:
 
     def start_eviction(self) -> None:
         """Start evicting the ranges that exceed the budget."""
-        evictions = self._budget.pop_evictions()
-        if evictions:
-            self._tasks.spawn("drop", self._executors.run_io(PAGE_CACHE_POOL, partial(self._evict, evictions)))
+        by_dir: dict[str, list[PageEviction]] = defaultdict(list)
+        for eviction in self._budget.pop_evictions():
+            by_dir[os.path.dirname(os.path.dirname(eviction.path))].append(eviction)
+        for path, evictions in by_dir.items():
+            evict = partial(self._evict, evictions)
+            self._tasks.spawn("drop", self._executors.run_io(f"{PAGE_CACHE_POOL}:{path}", evict))
 
     def _evict(self, evictions: Sequence[PageEviction]) -> None:
         for eviction in evictions:

@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.storage.dirs.loader import LogDirLoader
+from odradek.broker.runtime.stalls import unless_stalled
+from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader
 from odradek.storage.dirs.manager import LogConfigProvider, LogManager
+from odradek.storage.errors import StorageFailure
 
 PROGRESS_INTERVAL_MS = 5_000
-CLOSING_POOL = "closing"
 MIN_CLOSE_THREADS = 8
 """Minimum threads per directory for closing logs.
 
@@ -119,17 +121,16 @@ class LogRecoveryManager:
 
         An I/O error takes the affected directory offline instead of being raised.
         """
-        closers = self._logs.begin_closing()
-        thread_count = max(self.thread_count, MIN_CLOSE_THREADS)
-        await asyncio.gather(
-            *(
-                self._executors.run_parallel(
-                    closer.log_dir.path, [closer.run_worker] * min(thread_count, closer.log_count)
-                )
-                for closer in closers
-            )
-        )
-        await self._executors.run_io(CLOSING_POOL, partial(self._logs.finish_closing, closers))
+        await asyncio.gather(*map(self._close_unless_stalled, self._logs.begin_closing()))
+
+    async def _close_unless_stalled(self, closer: LogDirCloser) -> None:
+        with suppress(StorageFailure):  # the next startup recovers the directory
+            await unless_stalled(partial(self._close_dir, closer), closer.log_dir.disk)
+
+    async def _close_dir(self, closer: LogDirCloser) -> None:
+        thread_count = min(max(self.thread_count, MIN_CLOSE_THREADS), closer.log_count)
+        await self._executors.run_parallel(closer.log_dir.path, [closer.run_worker] * thread_count)
+        await self._executors.run_io(closer.log_dir.path, partial(self._logs.finish_closing, [closer]))
 
 
 def _format_progress(loader: LogDirLoader, elapsed_seconds: float) -> str:

@@ -11,15 +11,20 @@ import asyncio
 import logging
 import os.path
 from collections.abc import Callable
+from functools import partial
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.descriptors import retry_transient_io
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.config.views import LogManagerConfig
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -60,6 +65,7 @@ class RetentionManager:
         self._config = config
         self._checkpoints = checkpoints
         self._is_cleaning = is_cleaning
+        self._renaming_logs: set[PartitionLog] = set()  # segments must be renamed oldest first
         # Written by run_once.
         self.last_run_duration_seconds = 0.0
         self.checked_count = 0  # logs checked by the current or most recent run
@@ -107,14 +113,26 @@ class RetentionManager:
         try:
             while (
                 not self._is_cleaning(log.tp)
+                and not log.disk.is_stalled
+                and log not in self._renaming_logs
                 and (deletion := log.delete_old_segments(self._clock.now_ms())) is not None
             ):
                 partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
-                await self._executors.run_io(os.path.dirname(log.path), deletion.rename)
-                log.complete_deletion(deletion)
+                self._renaming_logs.add(log)
+                await unless_stalled(partial(self._rename, log, deletion), log.disk)
                 deleted_count += deletion.segment_count
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:  # the log is corrupt, or its config prevents a roll
             logger.error("cannot apply retention partition=%s reason=%s", partition.tp, failure)
         return deleted_count
+
+    async def _rename(self, log: PartitionLog, deletion: SegmentDeletion) -> None:
+        try:
+            await retry_transient_io(partial(self._executors.run_io, os.path.dirname(log.path), deletion.rename))
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting
+            raise
+        finally:
+            self._renaming_logs.discard(log)
+        log.complete_deletion(deletion)

@@ -32,6 +32,7 @@ from odradek.protocol.stored.cluster import (
 )
 from odradek.protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import DiskFull
 
 SNAPSHOT_SUFFIX = ".checkpoint"
 PART_SUFFIX = ".part"
@@ -158,7 +159,11 @@ def read_bootstrap_records(fs: FileSystem, log_dir: str) -> list[object]:
 def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: bytes) -> None:
     """Write a snapshot file atomically. Blocks on disk I/O."""
     path = f"{directory}/{file_name}"
-    fs.write_file(path + PART_SUFFIX, content)
+    try:
+        fs.write_file(path + PART_SUFFIX, content)
+    except DiskFull:
+        fs.unlink(path + PART_SUFFIX)
+        raise
     fs.rename(path + PART_SUFFIX, path)
     fs.sync_dir(directory)
 

@@ -55,7 +55,9 @@ class MonitoringServer:
         self._metrics = MetricsEndpoint(
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
-        routes = metrics_and_health_routes(self._scrape, lambda: components.not_ready_reason)
+        routes = metrics_and_health_routes(
+            self._scrape, lambda: components.not_ready_reason, [log_dir.disk for log_dir in components.log_manager.dirs]
+        )
         if self._status_page_enabled:
             routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}
         self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT)

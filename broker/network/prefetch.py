@@ -7,11 +7,14 @@ the kernel to read the data.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.env.disk import Disk
 from odradek.storage.env.page_cache import advise_will_need, load
 from odradek.storage.errors import StorageFailure
 
@@ -51,6 +54,7 @@ class ExecutorPageLoader:
         tasks: Owns the background prefetch tasks.
         max_prefetch_bytes: Maximum number of bytes to prefetch beyond a read.
         on_failure: Called on a read error to take the log directory offline.
+        find_disk: Returns the disk that holds a file. Each disk has its own executor.
     """
 
     def __init__(
@@ -59,11 +63,13 @@ class ExecutorPageLoader:
         tasks: TaskOwner,
         max_prefetch_bytes: int,
         on_failure: Callable[[StorageFailure], None],
+        find_disk: Callable[[str], Disk] = lambda path: Disk(""),
     ) -> None:
         self._executors = executors
         self._tasks = tasks
         self.max_prefetch_bytes = max_prefetch_bytes
         self._on_failure = on_failure
+        self._find_disk = find_disk
 
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range into the page cache. The caller retains ownership of the region.
@@ -82,7 +88,7 @@ class ExecutorPageLoader:
             load(region.fd, position, size)
 
         try:
-            await self._executors.run_io(COLD_READ_EXECUTOR, run)
+            await self._run(region.path, run)
         except OSError as error:
             failure = StorageFailure(f"cannot read {region.path}: {error}", region.path)
             self._on_failure(failure)
@@ -94,6 +100,13 @@ class ExecutorPageLoader:
 
     async def _prefetch(self, region: Any, position: int, end: int) -> None:
         try:
-            await self._executors.run_io(COLD_READ_EXECUTOR, partial(advise_will_need, region.fd, position, end))
+            with suppress(StorageFailure):
+                await self._run(region.path, partial(advise_will_need, region.fd, position, end))
         finally:
             region.release()
+
+    async def _run(self, path: str, read: Callable[[], None]) -> None:
+        disk = self._find_disk(path)
+        if disk.queue is not None:
+            read = partial(disk.queue.run, read, path, is_read=True)
+        await unless_stalled(partial(self._executors.run_io, f"{COLD_READ_EXECUTOR}:{disk.path}", read), disk)

@@ -25,6 +25,7 @@ from odradek._platform import MSG_MORE, is_resident, read_resident
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, read_ahead_end
+from odradek.storage.errors import DiskBusy
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 
 MAX_COALESCE_BYTES: Final = 32 * 1024
@@ -196,7 +197,16 @@ class SendQueue:
                 self._advance_prefetch(region, self._prefetch_ends)
             self._region_cached_bytes = already_sent + chunk_size
         chunk_size = min(chunk_size, self._region_cached_bytes - already_sent)
-        sent = os.sendfile(self._socket.fileno(), region.fd, region.position + already_sent, chunk_size)
+        position = region.position + already_sent
+        file = region.queued_file if isinstance(region, FileRegion) else None
+        # On an isolated disk, sendfile is safe only if no write holds the inode lock and the cache probes work.
+        if file is None or (file.queue.is_idle(file) and read_resident(file.fd, position, 1) is not None):
+            sent = os.sendfile(self._socket.fileno(), region.fd, position, chunk_size)
+        else:
+            try:
+                sent = self._socket.send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
+            except DiskBusy:
+                return False
         if not sent:
             raise TruncatedRegionError("segment file is shorter than the region being sent")
         self.size_bytes -= sent
@@ -244,7 +254,12 @@ class SendQueue:
             del prefetch_ends[region.fd]
             return
         end = read_ahead_end(region.position, len(region), self._page_loader.max_prefetch_bytes)
-        if min(end, os.fstat(region.fd).st_size) - prefetched_end >= FADVISE_CHUNK_BYTES:
+        file = region.queued_file if isinstance(region, FileRegion) else None
+        try:
+            file_size = os.fstat(region.fd).st_size if file is None else file.size()
+        except DiskBusy:
+            return
+        if min(end, file_size) - prefetched_end >= FADVISE_CHUNK_BYTES:
             prefetch_ends[region.fd] = end
             self._page_loader.start_prefetch(region, prefetched_end, end)
 

@@ -30,10 +30,11 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.scheduler import TIME_SLICE_NS
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LONG_MAX
 from odradek.storage.env.clock import Clock, monotonic_ms
-from odradek.storage.errors import LogClosed, StorageError
+from odradek.storage.errors import LogClosed, StorageError, StorageFailure
 
 MAX_CONCURRENT_SEARCHES = 2
 MAX_SEARCH_ATTEMPTS = 4
@@ -163,7 +164,9 @@ class DeliverySearcher:
             if search is None:
                 return True
             try:
-                outcome = await self._run_io(os.path.dirname(log.path), search.run)
+                outcome = await unless_stalled(partial(self._run_io, os.path.dirname(log.path), search.run), log.disk)
+            except StorageFailure:
+                return False  # the disk is stalled
             except LogClosed:
                 continue  # a segment file was renamed meanwhile
             if delivery.apply_search_result(search, outcome):
@@ -182,7 +185,8 @@ class DeliverySearcher:
             return
         scan_stats = DeliveryStats()
         try:
-            remainder = await self._run_io(os.path.dirname(log.path), partial(scan.run, scan_stats.observe_many))
+            run = partial(scan.run, scan_stats.observe_many)
+            remainder = await unless_stalled(partial(self._run_io, os.path.dirname(log.path), run), log.disk)
             if remainder is not None:
                 delivery.requeue_lateness_scan(remainder)
         except StorageError:

@@ -1,7 +1,8 @@
 """Makes a partition's appends wait for disk I/O where necessary.
 
-The acknowledgement of an append is delayed in two cases:
+The acknowledgement of an append is delayed in three cases:
 
+- The log is on an isolated disk, whose `IoQueue` writes the append in another thread.
 - The topic config requires a flush.
 - The topic has `preallocate=true`. Such a topic buffers appends in memory and writes them in the background with direct
   I/O (a direct write).
@@ -22,15 +23,20 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
 from odradek.config.views import LONG_MAX
+from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
 from odradek.storage.log.partition_log import PartitionLog
 
 NO_HELD_OFFSET: Final = LONG_MAX
 _PAUSE_BACKPRESSURE: Final = "backpressure"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
+MAX_EXCESS_WAIT_S: Final = 0.05
+"""How long a disk operation may take while the requests that wait for the disk exceed its share of request memory."""
+
 MAX_UNWRITTEN_BYTES = 16 * 1024 * 1024
 """Appends pause when more than this is buffered in memory for direct writes."""
 
@@ -40,6 +46,9 @@ class DurabilityListener(Protocol):
 
     def update_fast_path_flags(self) -> None:
         """Recompute the cached flag that lets an append skip the waits in this module."""
+
+    def wake_waiters(self) -> None:
+        """Retry the delayed fetches."""
 
     def on_disk_write_completed(self) -> None:
         """Expose and acknowledge the records whose flush or direct write has completed."""
@@ -150,11 +159,11 @@ class AppendQueue:
         while self._queue:
             _complete(self._queue.popleft())
 
-    async def wait(self) -> None:
-        """Wait for admission. The caller must then append without suspending."""
-        future = self._loop.create_future()
+    def wait(self) -> asyncio.Future[None]:
+        """Return a future for admission. The caller must then append without suspending."""
+        future: asyncio.Future[None] = self._loop.create_future()
         self._queue.append(future)
-        await future
+        return future
 
     def _admit_next(self) -> None:
         self._is_admission_scheduled = False
@@ -175,6 +184,27 @@ def _complete(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
+def _must_reject(disk: Disk) -> bool:
+    """Return whether a waiting Produce request must fail, which frees its memory for the other disks."""
+    if disk.is_stalled or disk.is_full or (disk.queue is not None and disk.queue.failure is not None):
+        return True
+    is_over_limit = disk.waiting_bytes > disk.max_waiting_bytes
+    return is_over_limit and disk.queue is not None and disk.queue.blocked_seconds > MAX_EXCESS_WAIT_S
+
+
+def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:
+    if future.done():
+        return
+    if _must_reject(disk):
+        future.set_exception(disk.unavailable_error())
+    else:
+        future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, future)
+
+
+def _on_backlog_written(future: asyncio.Future[None], unused: int) -> None:
+    _complete(future)
+
+
 class PartitionDurability(Generic[P_contra]):
     """Decides when a partition's appends may start, become visible and be acknowledged.
 
@@ -191,13 +221,17 @@ class PartitionDurability(Generic[P_contra]):
         self._flush_barrier: DurabilityBarrier | None = None  # created when an append first requires a flush
         self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
         self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
+        self._io_queue = log.disk.queue
+        self._queue_barrier: DurabilityBarrier | None = None  # created by the first append to an isolated disk
         self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
+        self._is_wakeup_scheduled = False
         self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
 
     def attach(self, log: PartitionLog) -> None:
         """Use a new log, and let `background_io` perform its flushes, direct writes and writeback."""
         self._log = log
-        self._write_barrier = self._flush_barrier = None
+        self._io_queue = log.disk.queue
+        self._queue_barrier = self._write_barrier = self._flush_barrier = None
         self._planned_flush_offset = 0
         log.direct_writes.enable_deferred_writes()
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
@@ -214,21 +248,43 @@ class PartitionDurability(Generic[P_contra]):
         append_may_require_flush = config.flush_on_append or config.flush_messages < LONG_MAX
         has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
         uses_direct_writes = config.preallocate or self._log.direct_writes.has_unwritten
-        return append_may_require_flush or has_pending_flush or uses_direct_writes
+        return append_may_require_flush or has_pending_flush or uses_direct_writes or self._io_queue is not None
 
     def cap_at_pending_flush(self, offset: int) -> int:
-        """Cap a high watermark candidate at the first record that awaits a required flush."""
+        """Cap a high watermark candidate at the first record that awaits a queued write or a required flush."""
+        if self._queue_barrier is not None:
+            offset = min(offset, self._queue_barrier.first_held_offset)
         return offset if self._flush_barrier is None else min(offset, self._flush_barrier.first_held_offset)
 
     def on_append(self, base_offset: int, end_offset: int) -> None:
         """Start any direct write or flush that an append requires."""
         log = self._log
+        if self._io_queue is not None:
+            if self._queue_barrier is None:
+                self._queue_barrier = DurabilityBarrier()
+            self._queue_barrier.hold(base_offset, end_offset)
+            self._io_queue.notify(self._on_queue_written, end_offset)
         if log.direct_writes.has_unwritten:
             self._schedule_direct_write(base_offset, end_offset)
         if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
             self._require_flush(base_offset, end_offset)
         elif log.config.flush_ms < LONG_MAX:
             self._background_io.schedule_timed_flush(self._partition)
+
+    def _on_queue_written(self, end_offset: int) -> None:
+        if self._queue_barrier is not None:
+            self._queue_barrier.release(end_offset)
+            self._partition.on_disk_write_completed()
+
+    def wake_when_disk_responds(self) -> None:
+        """Retry the delayed fetches after a read has raised DiskBusy."""
+        if not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
+            asyncio.get_running_loop().call_later(STALL_POLL_INTERVAL_S, self._wake_waiters)
+
+    def _wake_waiters(self) -> None:
+        self._is_wakeup_scheduled = False
+        self._partition.wake_waiters()
 
     def on_duplicate(self, base_offset: int, end_offset: int) -> None:
         """Start the flush that a retried batch still requires if the broker was killed after appending it."""
@@ -254,6 +310,8 @@ class PartitionDurability(Generic[P_contra]):
 
     def is_awaiting_disk(self, end_offset: int) -> bool:
         """Return whether the append ending at `end_offset` (exclusive) awaits a direct write or a flush."""
+        if self._queue_barrier is not None and end_offset > self._queue_barrier.first_held_offset:
+            return True
         write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
         if write_barrier is not None and end_offset > write_barrier.first_held_offset:
             return True
@@ -282,6 +340,8 @@ class PartitionDurability(Generic[P_contra]):
             UnknownPartition: The topic was deleted meanwhile.
         """
         await self.wait_until_written(end_offset)
+        if self._queue_barrier is not None:
+            await self._queue_barrier.wait(end_offset)
         if self._flush_barrier is not None:
             await self._flush_barrier.wait(end_offset)
 
@@ -297,7 +357,33 @@ class PartitionDurability(Generic[P_contra]):
     @property
     def has_append_capacity(self) -> bool:
         """Whether an append can proceed without queueing."""
-        return self._append_queue is None
+        return self._append_queue is None and (self._io_queue is None or not self._io_queue.is_backlogged)
+
+    async def wait_to_produce(self, request_bytes: int) -> None:
+        """Wait until a producer may append. The caller must then append without suspending.
+
+        Args:
+            request_bytes: The request memory that the producer holds meanwhile.
+
+        Raises:
+            StorageFailure: The disk is full or not responding. This error is transient.
+        """
+        disk, queue = self._log.disk, self._io_queue
+        disk.waiting_bytes += request_bytes
+        try:
+            if _must_reject(disk):
+                raise disk.unavailable_error()
+            while queue is not None and queue.is_backlogged:
+                future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                queue.notify(partial(_on_backlog_written, future))
+                _watch_waiter(disk, future)
+                await future
+            if self._append_queue is not None:
+                future = self._append_queue.wait()
+                _watch_waiter(disk, future)
+                await future
+        finally:
+            disk.waiting_bytes -= request_bytes
 
     async def wait_for_append_capacity(self) -> None:
         """Wait in the append queue. The partition may be deleted or offline on return."""
@@ -366,7 +452,7 @@ class PartitionDurability(Generic[P_contra]):
 
     def fail_waiting_appends(self, reason: Exception) -> None:
         """Fail the appends that await the disk and wake those that are queued."""
-        for barrier in (self._write_barrier, self._flush_barrier):
+        for barrier in (self._queue_barrier, self._write_barrier, self._flush_barrier):
             if barrier is not None:
                 barrier.fail(reason)
         self._pause_reasons = _NO_PAUSE_REASONS

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Final
 
 from odradek.broker.metadata.image import (
@@ -77,6 +76,8 @@ class PartitionManager:
         # Directory of each log that went offline while the broker was running.
         self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
         self._applied_delta: MetadataDelta | None = None  # applied by `update_in_steps`, but not yet published
+        # New partitions whose log could not be created yet, because the disks were full or stalled.
+        self._postponed: dict[TopicPartition, PartitionDelta] = {}
         self.topic_stats = BrokerTopicStats()
         self._has_image = False  # stray logs are identified once, when the first image is published
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
@@ -207,6 +208,31 @@ class PartitionManager:
             for entry in delta.created_partitions
             if self._node_id in entry.image.replicas and entry.topic_partition not in self._logs.logs
         ]
+        return self._plan_creation(missing, image)
+
+    def plan_postponed_creation(self, image: MetadataImage) -> Callable[[], list[StorageFailure]] | None:
+        """Like `plan_log_creation`, for logs that found no available disk. Call `host_postponed` afterwards.
+
+        Args:
+            image: The current image. No other image may be published in the meantime.
+
+        Returns:
+            The blocking callable, or None if there are no such logs.
+        """
+        return self._plan_creation([entry for tp, entry in self._postponed.items() if tp in self._offline], image)
+
+    def host_postponed(self, image: MetadataImage) -> None:
+        """Bring the partitions online whose postponed logs have been created.
+
+        Args:
+            image: The current image.
+        """
+        for tp in [tp for tp in self._postponed if tp in self._logs.logs]:
+            self._create_or_update_partition(self._postponed.pop(tp), image, {}, is_new=True)
+
+    def _plan_creation(
+        self, missing: list[PartitionDelta], image: MetadataImage
+    ) -> Callable[[], list[StorageFailure]] | None:
         if not missing:
             return None
         configs = {name: self._get_log_config(name, image) for name in {entry.topic.name for entry in missing}}
@@ -214,7 +240,7 @@ class PartitionManager:
         def create() -> list[StorageFailure]:
             failures: list[StorageFailure] = []
             for entry in missing:
-                with suppress(StorageError):
+                try:
                     self._logs.create(
                         entry.topic_partition,
                         entry.topic.topic_id,
@@ -222,6 +248,9 @@ class PartitionManager:
                         directory_id=self._assigned_directory_id(entry.image),
                         on_failure=lambda log_dir, failure: failures.append(failure),
                     )
+                except StorageError as error:
+                    if isinstance(error, StorageFailure) and error.is_transient:
+                        self._postponed[entry.topic_partition] = entry
             return failures
 
         return create
@@ -301,6 +330,11 @@ class PartitionManager:
         if self._node_id not in entry.image.replicas:
             return
         tp = entry.topic_partition
+        if tp in self._postponed:
+            logger.warning("partition waits for an available log directory partition=%s", tp)
+            self._postponed[tp] = entry
+            self._offline.add(tp)
+            return
         partition = self._hosted.get(tp)
         if partition is None and not is_new and self._keep_offline_if_unavailable(entry):
             return
@@ -403,6 +437,7 @@ class PartitionManager:
         for index in range(len(topic.partitions)):
             tp = TopicPartition(topic.name, index)
             self._offline.discard(tp)
+            self._postponed.pop(tp, None)
             self._leaderless_epochs.pop(tp, None)
             self._failed_dir_by_partition.pop(tp, None)
             partition = self._hosted.pop(tp, None)

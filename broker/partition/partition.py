@@ -288,10 +288,14 @@ class Partition:
                 f"The size of the current ISR Set({', '.join(map(str, self.isr))}) is insufficient to satisfy the "
                 f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
             )
+        # Offset commits and transaction markers continue on a full disk, so that consumers can make progress.
+        disk = log.disk
+        if disk.is_stalled or (disk.is_full and origin is AppendOrigin.CLIENT):
+            raise disk.unavailable_error()
         try:
             result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)
         except StorageFailure as failure:
-            self._on_failure(failure)  # a single I/O error takes the directory offline
+            self._on_failure(failure)
             raise
         stats = self.stats
         stats.produce_requests += 1
@@ -382,6 +386,11 @@ class Partition:
     def _wake_delayed_produces(self) -> None:
         for operation in self.delayed_produces:
             operation.wake(self)
+
+    def on_disk_state_changed(self) -> None:
+        """Retry delayed produces and fetches, because the disk has become available or unavailable."""
+        self._wake_delayed_produces()
+        self.wake_waiters()
 
     def fail_log_dir(self, failure: StorageFailure) -> None:
         """Take the log directory offline.

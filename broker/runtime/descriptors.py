@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from odradek.broker.runtime.limits import current_thread_predicate
@@ -67,6 +67,24 @@ async def retry_transient(operation: Callable[[], T]) -> T:
     while True:
         try:
             return operation()
+        except StorageFailure as failure:
+            if not failure.is_transient:
+                raise
+        await asyncio.sleep(RETRY_BACKOFF_S)
+
+
+async def retry_transient_io(operation: Callable[[], Awaitable[T]]) -> T:
+    """Like `retry_transient`, for an idempotent operation in an executor that may find the disk full.
+
+    Args:
+        operation: Starts one attempt.
+
+    Returns:
+        The operation's result.
+    """
+    while True:
+        try:
+            return await operation()
         except StorageFailure as failure:
             if not failure.is_transient:
                 raise

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,8 @@ class Executors:
 
     def __init__(self) -> None:
         self._io_pools: dict[str, ThreadPoolExecutor] = {}
+        self._running: dict[asyncio.Future[Any], str] = {}  # the pool name of each I/O call
+        self.abandoned_dirs: set[str] = set()
         self._cpu_pool: ThreadPoolExecutor | None = None
         self._serial_pool = ThreadPoolExecutor(1, thread_name_prefix="serial")
 
@@ -74,8 +77,12 @@ class Executors:
         if pool is None:
             pool = self._io_pools[log_dir] = ThreadPoolExecutor(IO_THREADS_PER_DIR, thread_name_prefix="io")
         future = asyncio.get_running_loop().run_in_executor(pool, call)
+        self._running[future] = log_dir
+        future.add_done_callback(self._running.pop)
         try:
             await asyncio.wait([future])  # not shield(), which since Python 3.14 logs a late failure a second time
+            if future.cancelled():
+                raise StorageFailure(f"{log_dir} is not responding")
             return future.result()
         except asyncio.CancelledError:
             future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
@@ -137,10 +144,21 @@ class Executors:
         """Like `run_serial`, but for a caller in another executor's thread."""
         return self._serial_pool.submit(call).result()
 
+    def abandon(self, log_dir: str) -> None:
+        """Fail the calls in a stalled directory's pools, and do not wait for any thread in `close`.
+
+        Args:
+            log_dir: An offline directory. Its pools are named `<log_dir>` or `<purpose>:<log_dir>`.
+        """
+        self.abandoned_dirs.add(log_dir)
+        for future, name in self._running.items():
+            if name == log_dir or name.endswith(f":{log_dir}"):
+                future.cancel()
+
     def close(self) -> None:
         """Wait for running calls and shut down the pools."""
         for pool in self._io_pools.values():
-            pool.shutdown(wait=True)
+            pool.shutdown(wait=not self.abandoned_dirs)
         if self._cpu_pool is not None:
             self._cpu_pool.shutdown(wait=True)
         self._serial_pool.shutdown(wait=True)

@@ -80,7 +80,7 @@ class Scheduler:
         self,
         name: str,
         interval_ms: int,
-        job: Callable[[], Awaitable[None] | None],
+        job: Callable[[], Awaitable[object] | None],
         *,
         initial_delay_ms: int | None = None,
     ) -> None:
@@ -95,7 +95,7 @@ class Scheduler:
         self._jobs.spawn(name, self._repeat(name, interval_ms, job, initial_delay_ms))
 
     async def _repeat(
-        self, name: str, interval_ms: int, job: Callable[[], Awaitable[None] | None], initial_delay_ms: int | None
+        self, name: str, interval_ms: int, job: Callable[[], Awaitable[object] | None], initial_delay_ms: int | None
     ) -> None:
         await asyncio.sleep((interval_ms if initial_delay_ms is None else initial_delay_ms) / 1000)
         while True:

@@ -52,6 +52,7 @@ METADATA_MAINTENANCE_INTERVAL_MS = 60_000
 `metadata.log.max.snapshot.interval.ms` is used instead if it is shorter.
 """
 LIMIT_CHECK_INTERVAL_MS = 1_000
+LOG_CREATION_RETRY_MS = 1_000
 DRAIN_TIMEOUT_FRACTION = 0.5
 """Fraction of the shutdown timeout for draining connections. The rest is for flushing acknowledged data."""
 
@@ -126,6 +127,11 @@ class Broker:
             return None
         return self._runtime.limits.state_bytes()
 
+    @property
+    def has_stuck_threads(self) -> bool:
+        """Whether shutdown has left threads waiting for a stalled disk."""
+        return bool(self._runtime.executors.abandoned_dirs)
+
     async def start(self) -> None:
         """Start all components. On failure, those already started are stopped.
 
@@ -164,6 +170,7 @@ class Broker:
         Raises:
             TimeoutError: The shutdown timeout expired. Unclosed logs are recovered at the next startup.
         """
+        self._storage.stall_monitor.is_stopping = True
         timeout_ms = self._runtime.config.shutdown_timeout_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -230,6 +237,7 @@ class Broker:
 
     async def _close_http_and_executors(self) -> None:
         await self._monitoring.close()
+        self._storage.stall_monitor.close()
         self._runtime.executors.close()
 
     async def _close_logs(self) -> None:
@@ -301,6 +309,7 @@ class Broker:
             storage.partitions.directory_assignments(runtime.image()),
         )
         storage.partitions.log_offline_partitions()
+        storage.stall_monitor.start()
 
     async def _stop_tasks(self) -> None:
         await self._storage.log_dir_reporter.close()
@@ -327,6 +336,9 @@ class Broker:
     async def _start_background(self) -> None:
         runtime = self._runtime
         self._storage.log_dir_monitor.start(runtime.scheduler, self._storage.metadata_dir)
+        runtime.scheduler.schedule_periodic(
+            "postponed logs", LOG_CREATION_RETRY_MS, self._storage.create_postponed_logs
+        )
         self._network.quotas.start(runtime.scheduler)
         await self._maintenance.start(runtime.scheduler)
         interval_ms = runtime.config.metadata_log_max_snapshot_interval_ms or METADATA_MAINTENANCE_INTERVAL_MS

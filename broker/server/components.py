@@ -5,7 +5,9 @@ Each class creates and holds the components of one layer. It gets its dependenci
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -15,7 +17,7 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.child import CleanerProcess
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
-from odradek.broker.background.dir_monitor import LogDirMonitor, LogDirReporter
+from odradek.broker.background.dir_monitor import DiskStallMonitor, LogDirMonitor, LogDirReporter
 from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
@@ -57,10 +59,12 @@ from odradek.config.views import build_log_config
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.log_dir import LogDir
-from odradek.storage.dirs.manager import LogManager
+from odradek.storage.dirs.manager import LogManager, normalize_path
 from odradek.storage.env.clock import SystemClock, SystemRng
+from odradek.storage.env.disk import Disk
+from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import StorageStats
@@ -113,7 +117,8 @@ class StorageComponents:
         limits.pinned_files.maximum = max_files = max_open_segment_files(open_files_limit)
         open_files = OpenSegmentCache(max_files, current_thread_predicate(), limits.pinned_files)
         self._on_descriptor_shortage = DescriptorShortageHandler(open_files, limits.descriptors)
-        self.fs = PosixFileSystem(self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files)
+        posix = PosixFileSystem(self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files)
+        self.fs = DiskFileSystem(posix, _create_disks(runtime), limits.pinned_files)
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         stats = StorageStats()
         stats.producer_ids = limits.producer_ids
@@ -161,7 +166,13 @@ class StorageComponents:
             background_io=self.background_io,
             delivery_scheduler=self.delivery_scheduler,
         )
-        self.log_dir_monitor = LogDirMonitor(self.logs, self.log_dir_reporter, runtime.executors)
+        self.log_dir_monitor = LogDirMonitor(
+            self.logs, self.log_dir_reporter, runtime.executors, log_manager_config.dir_min_free_bytes
+        )
+        self.stall_monitor = DiskStallMonitor(
+            self.logs, self.partitions, runtime.executors, log_manager_config.dir_stall_timeout_ms
+        )
+        self._creation_lock = asyncio.Lock()  # keeps an image from being published while postponed logs are created
 
     async def lock_dirs(self) -> None:
         """Lock the log and metadata directories and read the cluster id."""
@@ -199,17 +210,38 @@ class StorageComponents:
 
     async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create the logs of new partitions, and apply a large change to the partitions, before it is published."""
-        create = self.partitions.plan_log_creation(delta, image)
+        async with self._creation_lock:
+            await self._create_logs(self.partitions.plan_log_creation(delta, image))
+            if _is_large_update(delta, len(self.partitions)):
+                await collect(self.partitions.update_in_steps(delta, image))
+
+    async def create_postponed_logs(self) -> None:
+        """Create the logs for which no disk was available."""
+        async with self._creation_lock:
+            await self._create_logs(self.partitions.plan_postponed_creation(self._runtime.image()))
+            self.partitions.host_postponed(self._runtime.image())
+
+    async def _create_logs(self, create: Callable[[], list[StorageFailure]] | None) -> None:
         if create is not None:
             for failure in await self.run_metadata_io(create):
                 self.partitions.handle_storage_failure(failure)
-        if _is_large_update(delta, len(self.partitions)):
-            await collect(self.partitions.update_in_steps(delta, image))
 
 
 def _is_large_update(delta: MetadataDelta, hosted_count: int) -> bool:
     count = len(delta.created_partitions) + len(delta.changed_partitions) + len(delta.deleted_partitions)
     return count + (hosted_count if delta.changed_configs else 0) > MAX_INLINE_OPERATION_SIZE
+
+
+def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
+    """Isolate every log directory except that of the metadata log, without which the broker cannot work."""
+    paths = [normalize_path(path) for path in runtime.config.log_dirs]
+    metadata_path = normalize_path(runtime.config.metadata_log_dir)
+    parents = [path for path in paths if (metadata_path + os.sep).startswith(path + os.sep)]
+    metadata_path = max(parents, key=len, default=metadata_path)
+    disks = [Disk(path, is_isolated=len(paths) > 1) for path in paths if path != metadata_path]
+    for disk in disks:
+        disk.max_waiting_bytes = runtime.limits.requests.maximum // (4 * len(disks))
+    return [*disks, Disk(metadata_path)]
 
 
 class MaintenanceComponents:
@@ -290,7 +322,11 @@ class NetworkComponents:
             config,
             runtime.scheduler,
             ExecutorPageLoader(
-                runtime.executors, runtime.tasks, read_ahead_bytes, storage.partitions.handle_storage_failure
+                runtime.executors,
+                runtime.tasks,
+                read_ahead_bytes,
+                storage.partitions.handle_storage_failure,
+                storage.fs.disk_for,
             ),
             rate_quotas=self.quotas.connections,
             resource_limits=runtime.limits,

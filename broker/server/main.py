@@ -105,10 +105,13 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
     listener.on_ready(broker)
     await broker.wait_for_shutdown_request()
     try:
-        return await broker.stop()
+        status = await broker.stop()
+        if not broker.has_stuck_threads:
+            return status
     except TimeoutError:
-        logging.shutdown()
-        os._exit(1)  # a thread stuck in disk I/O must not prevent the exit
+        status = 1
+    logging.shutdown()
+    os._exit(status)  # a thread stuck in disk I/O must not prevent the exit
 
 
 def _check_heap_periodically(policy: FullCollectionPolicy) -> None:

@@ -169,6 +169,24 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether the HTTP server serves the status page at /.",
     ),
     broker_key(
+        "odradek.log.dir.min.free.bytes",
+        LONG,
+        -1,
+        Range(-1),
+        MEDIUM,
+        "Free disk space below which a log directory rejects produce requests with a retriable error. -1 selects "
+        "256 MiB, or 2% of the file system if that is less.",
+    ),
+    broker_key(
+        "odradek.log.dir.stall.timeout.ms",
+        INT,
+        5_000,
+        Range(100),
+        MEDIUM,
+        "With several log directories, the time after which an unfinished disk operation marks its directory as "
+        "stalled. Produce requests for it get a retriable error until the operation finishes.",
+    ),
+    broker_key(
         "odradek.shutdown.timeout.ms",
         INT,
         20_000,

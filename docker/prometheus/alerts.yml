@@ -74,13 +74,29 @@ groups:
           summary: "{{ $value }} damaged batches on {{ $labels.instance }} were restored"
           description: "No records were lost, but the disk or memory has changed stored data."
           runbook: docs/how-to/alerts.md#odradekbatchesrestored
+      - alert: OdradekDiskStalled
+        expr: odradek_log_dir_stalled{job="odradek"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} is stalled"
+          description: "The disk is not responding, so its partitions are unavailable."
+          runbook: docs/how-to/alerts.md#odradekdiskstalled
+      - alert: OdradekDiskFull
+        expr: odradek_log_dir_full{job="odradek"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} is full"
+          description: "The log directory rejects produce requests until space is freed."
+          runbook: docs/how-to/alerts.md#odradekdiskfull
       - alert: OdradekDiskAlmostFull
         expr: odradek_log_dir_usable_bytes{job="odradek"} / odradek_log_dir_total_bytes{job="odradek"} < 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space"
-          description: "Less than 5% of the disk is free. A full disk takes the log directory offline."
+          description: "Less than 5% of the disk is free. A full disk rejects produce requests."
           runbook: docs/how-to/alerts.md#odradekdiskalmostfull
       - alert: OdradekDiskFillsSoon
         expr: |

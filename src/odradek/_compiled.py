@@ -69,6 +69,8 @@ MODULES = (
     "odradek.storage.compaction.rewrite",
     "odradek.storage.compaction.source",
     "odradek.storage.delivery.watermark",
+    "odradek.storage.env.disk",
+    "odradek.storage.env.io_queue",
     "odradek.storage.limits",
     "odradek.storage.log.append",
     "odradek.storage.log.integrity",

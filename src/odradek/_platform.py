@@ -231,6 +231,17 @@ else:
         return None
 
 
+def disable_atime(fd: int) -> None:
+    """Stop reads from updating a file's access time, if the platform and the file's owner allow it.
+
+    Args:
+        fd: An open file.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_NOATIME)
+
+
 def prefetch_pages(fd: int, position: int, size: int) -> None:
     """Ask the kernel to read a file range into the page cache. Does nothing on macOS.
 

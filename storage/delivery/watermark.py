@@ -36,7 +36,7 @@ from odradek.storage.delivery.timestamp_scan import (
     scan_until_pending,
     verify_largest_timestamp,
 )
-from odradek.storage.errors import CorruptIndex, InvalidTimestamp
+from odradek.storage.errors import CorruptIndex, DiskBusy, InvalidTimestamp
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.segment import LogSegment, TimeIndexState
 
@@ -180,6 +180,8 @@ class DeliveryTracker:
             released_timestamps, self._previous_cutoff_ms = [], self._cutoff_ms(self._pending_since_ms)
         try:
             budget.remaining_steps += self._release_due_batches(cutoff_ms, steps, released_timestamps)
+        except DiskBusy:
+            pass  # the watermark lags, so the search continues in an executor
         except (OSError, CorruptBatch, CorruptIndex) as error:
             self._record_failure(str(error))
         else:

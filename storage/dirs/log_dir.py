@@ -1,7 +1,7 @@
 """A single log directory: its lock, `meta.properties`, checkpoint files and online state.
 
 The broker keeps a descriptor of the directory open, to detect when another directory appears at the same path. The
-directory goes offline at the first I/O error and stays offline until restart. Nothing is written to an offline
+directory goes offline at a permanent I/O error and stays so until restart. Nothing is written to an offline
 directory, in particular no clean shutdown file.
 
 A directory can hold two kinds of logs, which are loaded separately: the data logs (topic partitions) and the cluster
@@ -29,8 +29,9 @@ from odradek.storage.checkpoints.metadata_files import (
     write_meta_properties,
 )
 from odradek.storage.env.clock import Rng
+from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
-from odradek.storage.errors import CorruptCheckpoint, DirLocked, StorageFailure
+from odradek.storage.errors import CorruptCheckpoint, DirLocked, DiskFull, StorageFailure
 from odradek.storage.segment.names import (
     LOCK_FILE,
     META_PROPERTIES,
@@ -75,6 +76,7 @@ class LogDir:
         "_opened_log_kinds",
         "_stored_checkpoints",
         "_unloaded_log_kinds",
+        "disk",
         "failure",
         "had_clean_shutdown",
         "is_new",
@@ -87,6 +89,7 @@ class LogDir:
     def __init__(self, fs: FileSystem, path: str, log_kind: str = DATA_LOGS) -> None:
         self._fs = fs
         self.path = path
+        self.disk = find_disk(fs, path)
         self.properties: MetaProperties | None = None  # set by init_meta_properties
         self.is_new = False  # the directory was unformatted; set by init_meta_properties
         self._are_properties_persisted = False  # meta.properties matches `properties`
@@ -123,6 +126,8 @@ class LogDir:
         """
         if self.failure is None:
             self.failure = failure
+            if self.disk.queue is not None:
+                self.disk.queue.failure = failure
             reason = str(failure)
             if failure.path is not None and failure.path not in reason:
                 reason += f" ({failure.path})"
@@ -138,7 +143,6 @@ class LogDir:
             StorageFailure: The directory is unusable.
             CorruptCheckpoint: `meta.properties` is malformed, or a repair was interrupted.
         """
-        probe_path = os.path.join(self.path, WRITE_PROBE)
         try:
             self._fs.make_dirs(self.path)
             self._fs.list_dir(self.path)
@@ -147,10 +151,7 @@ class LogDir:
             self.properties = read_meta_properties(self._fs, self.path)
             if self._fs.exists(os.path.join(self.path, REPAIR_IN_PROGRESS_FILE)):
                 raise CorruptCheckpoint(self.path, "a repair was interrupted; run `odradek repair --execute` again")
-            try:
-                self._fs.write_file(probe_path, b"writable")
-            finally:
-                self._fs.unlink(probe_path)
+            self.try_write()
         except BlockingIOError as error:
             raise DirLocked(self.path) from error
         except FileExistsError as error:
@@ -159,6 +160,24 @@ class LogDir:
             location = "" if error.filename in (None, self.path) else f" ({error.filename})"
             reason = f"cannot use log directory {self.path}: {error.strerror or error}{location}"
             raise StorageFailure(reason, self.path) from error
+
+    def try_write(self) -> bool:
+        """Create and remove a small file. Blocking; may run in any thread.
+
+        Returns:
+            False if the disk is full.
+
+        Raises:
+            OSError: The directory is not writable for another reason.
+        """
+        probe_path = os.path.join(self.path, WRITE_PROBE)
+        try:
+            self._fs.write_file(probe_path, b"writable")
+        except DiskFull:
+            return False
+        finally:
+            self._fs.unlink(probe_path)
+        return True
 
     def ensure_present(self) -> None:
         """Verify that the path still refers to the opened directory. Blocking; may run in any thread.
@@ -359,6 +378,12 @@ class LogDir:
 
     def release(self) -> None:
         """Release the lock and the directory handle. The lock file is harmless and is left in place."""
+        if self.disk.queue is not None and self.disk.queue.is_on_loop:
+            self.disk.queue.clean_up(self._release)
+        else:
+            self._release()
+
+    def _release(self) -> None:
         if self._lock is not None:
             self._lock.release()
             self._lock = None

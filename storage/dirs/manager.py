@@ -413,31 +413,47 @@ class LogManager:
         """
         assert tp not in self.logs, tp
         on_failure = on_failure or self.handle_log_dir_failure
+        cause: BaseException | None = None
         for log_dir in self._dir_selector.candidates(tp, directory_id):
-            path = os.path.join(log_dir.path, partition_dir_name(tp))
-            is_new_path = not self._fs.exists(path)
-            if not is_new_path:
-                self._check_topic_id(path, topic_id)
             try:
-                if not is_new_path:
-                    self._check_exact_name(path)
-                log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
-                if log_dir.has_checkpointed_offset(
-                    tp
-                ):  # after a crash, a deleted log's offsets would apply to this one
-                    log_dir.retain_checkpoint_entries(lambda other: other in self.logs or other in self.future_logs)
-                log = self._log_factory.create(path, tp, config, topic_id)
+                log: PartitionLog = log_dir.disk.run_unless_stalled(
+                    partial(self._create_in, log_dir, tp, topic_id, config), self._discard_new_log
+                )
             except StorageFailure as failure:
                 if failure.path is None:  # a name collision, which is not a fault of the directory
                     raise
-                if is_new_path:
-                    self._undo_creation(path)
-                on_failure(log_dir, failure)
+                if failure.is_transient:
+                    cause = failure.os_error
+                else:
+                    on_failure(log_dir, failure)
                 continue
             self._registry.add(tp, log, log_dir)
             self._dir_selector.preferred_dirs.pop(tp, None)
             return log
-        raise StorageFailure(f"no log directory available for {tp}")
+        raise StorageFailure(f"no log directory available for {tp}") from cause
+
+    def _create_in(
+        self, log_dir: LogDir, tp: TopicPartition, topic_id: bytes | None, config: LogConfig
+    ) -> PartitionLog:
+        path = os.path.join(log_dir.path, partition_dir_name(tp))
+        is_new_path = not self._fs.exists(path)
+        if not is_new_path:
+            self._check_topic_id(path, topic_id)
+            self._check_exact_name(path)
+        try:
+            log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
+            if log_dir.has_checkpointed_offset(tp):  # after a crash, a deleted log's offsets would apply to this one
+                log_dir.retain_checkpoint_entries(lambda other: other in self.logs or other in self.future_logs)
+            return self._log_factory.create(path, tp, config, topic_id)
+        except StorageFailure:
+            if is_new_path:
+                self._undo_creation(path)
+            raise
+
+    def _discard_new_log(self, log: PartitionLog) -> None:
+        """Remove a log that a stalled disk created too late. A new log has no open files."""
+        if not log.log_end_offset:
+            self._undo_creation(log.path)
 
     def _check_topic_id(self, path: str, topic_id: bytes | None) -> None:
         """Raise InconsistentTopicId if `path` holds another topic's log, before recovery can modify that log.
@@ -606,21 +622,37 @@ class LogManager:
 
     # --- checkpoints: see OffsetCheckpointWriter for threading and errors ---
 
-    def checkpoint_recovery_points(self) -> None:
-        """Checkpoint the recovery points. All data below them is already flushed."""
-        self._checkpoint_writer.write_recovery_points()
+    def checkpoint_recovery_points(self, only: LogDir | None = None) -> None:
+        """Checkpoint the recovery points. All data below them is already flushed.
 
-    def checkpoint_high_watermarks(self) -> None:
-        """Checkpoint the high watermarks."""
-        self._checkpoint_writer.write_high_watermarks()
+        Args:
+            only: The directory to write, or None for all.
+        """
+        self._checkpoint_writer.write_recovery_points(only)
 
-    def checkpoint_log_start_offsets(self) -> None:
-        """Checkpoint the log start offsets that cannot be derived from segment file names."""
-        self._checkpoint_writer.write_log_start_offsets()
+    def checkpoint_high_watermarks(self, only: LogDir | None = None) -> None:
+        """Checkpoint the high watermarks.
 
-    def checkpoint_cleaner_offsets(self) -> None:
-        """Checkpoint the cleaner offsets, dropping the entries of deleted logs."""
-        self._checkpoint_writer.write_cleaner_offsets()
+        Args:
+            only: The directory to write, or None for all.
+        """
+        self._checkpoint_writer.write_high_watermarks(only)
+
+    def checkpoint_log_start_offsets(self, only: LogDir | None = None) -> None:
+        """Checkpoint the log start offsets that cannot be derived from segment file names.
+
+        Args:
+            only: The directory to write, or None for all.
+        """
+        self._checkpoint_writer.write_log_start_offsets(only)
+
+    def checkpoint_cleaner_offsets(self, only: LogDir | None = None) -> None:
+        """Checkpoint the cleaner offsets, dropping the entries of deleted logs.
+
+        Args:
+            only: The directory to write, or None for all.
+        """
+        self._checkpoint_writer.write_cleaner_offsets(only)
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
         """Return a log's first dirty offset, or None if it was never cleaned.
@@ -683,6 +715,9 @@ class LogManager:
         """Return one closer per online directory. Run them in any threads, then call `finish_closing`."""
         self.open_files.disable_eviction()
         self.page_cache.close()
+        for log_dir in self.dirs:
+            if not log_dir.is_online:
+                log_dir.release()
         return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
 
     def finish_closing(self, closers: Iterable[LogDirCloser], *, broker_epoch: int = -1) -> None:
@@ -693,20 +728,17 @@ class LogManager:
             broker_epoch: Epoch for the clean shutdown file, or -1 if unknown.
         """
         for closer in closers:
-            if closer.failure is not None:
-                self.handle_log_dir_failure(closer.log_dir, closer.failure)
-        for write in (
-            self.checkpoint_recovery_points,
-            self.checkpoint_log_start_offsets,
-            self.checkpoint_high_watermarks,
-        ):
-            self._registry.write_to_online_dirs(write)
-        for log_dir in list(self.online_dirs()):
+            log_dir = closer.log_dir
             try:
+                if closer.failure is not None:
+                    raise closer.failure
+                self.checkpoint_recovery_points(log_dir)
+                self.checkpoint_log_start_offsets(log_dir)
+                self.checkpoint_high_watermarks(log_dir)
                 log_dir.mark_clean_shutdown(broker_epoch)
             except StorageFailure as failure:
                 self.handle_log_dir_failure(log_dir, failure)
-        self.release_locks()
+            log_dir.release()
 
     def release_locks(self) -> None:
         """Unlock all log directories. No log may be open."""

@@ -40,7 +40,7 @@ class LogDirSelector:
         1. If AlterReplicaLogDirs has set a preferred directory for the partition, only that directory is tried.
         2. Otherwise, if `directory_id` (assigned by the metadata) is a known directory, only that directory is tried.
         3. Otherwise the online, uncordoned directories are sorted by their number of current and future logs. Ties keep
-           the order of `log.dirs`.
+           the order of `log.dirs`. Full directories come last.
 
         In the first two cases, the directory is used even if it has been cordoned since it was chosen.
         """
@@ -61,7 +61,7 @@ class LogDirSelector:
         # but it may have assigned this replica just before the last directory was cordoned.
         eligible_dirs = [log_dir for log_dir in online if log_dir.path not in self.cordoned_paths] or online[:1]
         counts = self._registry.log_counts()
-        return sorted(eligible_dirs, key=lambda log_dir: counts[log_dir.path])
+        return sorted(eligible_dirs, key=lambda log_dir: (log_dir.disk.is_full, counts[log_dir.path]))
 
     def ensure_safe_to_recreate(self, tp: TopicPartition, directory_id: bytes) -> None:
         """Raise StorageFailure if an existing partition's data may be in an unavailable location (KIP-858).

@@ -211,7 +211,7 @@ class LogRegistry:
 
 
 class OffsetCheckpointWriter:
-    """Writes the offset checkpoint files of every online directory, for current and future logs.
+    """Writes the offset checkpoint files of one or all online directories, for current and future logs.
 
     A removed log's entry disappears with the next write. If a directory holds both logs of a partition, the current log
     takes precedence.
@@ -226,26 +226,26 @@ class OffsetCheckpointWriter:
     def __init__(self, registry: LogRegistry) -> None:
         self._registry = registry
 
-    def write_recovery_points(self) -> None:
+    def write_recovery_points(self, only: LogDir | None) -> None:
         """Write the recovery points."""
-        self._write(RECOVERY_POINT_CHECKPOINT, lambda log: log.recovery_point_to_checkpoint)
+        self._write(RECOVERY_POINT_CHECKPOINT, only, lambda log: log.recovery_point_to_checkpoint)
 
-    def write_high_watermarks(self) -> None:
+    def write_high_watermarks(self, only: LogDir | None) -> None:
         """Write the high watermarks."""
-        self._write(HIGH_WATERMARK_CHECKPOINT, lambda log: log.high_watermark)
+        self._write(HIGH_WATERMARK_CHECKPOINT, only, lambda log: log.high_watermark)
 
-    def write_log_start_offsets(self) -> None:
+    def write_log_start_offsets(self, only: LogDir | None) -> None:
         """Write the log start offsets that cannot be derived from segment file names."""
-        self._write(LOG_START_CHECKPOINT, lambda log: log.log_start_to_checkpoint)
+        self._write(LOG_START_CHECKPOINT, only, lambda log: log.log_start_to_checkpoint)
 
-    def write_cleaner_offsets(self) -> None:
+    def write_cleaner_offsets(self, only: LogDir | None) -> None:
         """Write the cleaner checkpoints. Future logs are never cleaned and have none."""
         logs, offsets = self._registry.logs, self._registry.cleaner_offsets
-        self._write(CLEANER_CHECKPOINT, lambda log: offsets.get(log.tp) if logs.get(log.tp) is log else None)
+        self._write(CLEANER_CHECKPOINT, only, lambda log: offsets.get(log.tp) if logs.get(log.tp) is log else None)
 
-    def _write(self, name: str, get_offset: Callable[[PartitionLog], int | None]) -> None:
+    def _write(self, name: str, only: LogDir | None, get_offset: Callable[[PartitionLog], int | None]) -> None:
         first_failure: StorageFailure | None = None
-        for log_dir in list(self._registry.online_dirs()):
+        for log_dir in list(self._registry.online_dirs()) if only is None else [only]:
             logs = self._registry.all_logs_in(log_dir)
             offsets = {log.tp: offset for log in logs if (offset := get_offset(log)) is not None}
             try:

@@ -54,13 +54,14 @@ class LogDeletionQueue:
             return 0
         return min((due_ms for due_ms, _, _ in self._pending), default=None)
 
-    def purge(self, now_ms: int) -> int:
+    def purge(self, now_ms: int, only: LogDir | None = None) -> int:
         """Fsync pending renames, then unlink the logs that are due.
 
-        Blocks on disk I/O. May run in any thread, but not concurrently.
+        Blocks on disk I/O. May run in any thread, but not concurrently for the same directory.
 
         Args:
             now_ms: Monotonic time.
+            only: The directory to purge, or None for all.
 
         Returns:
             The number of logs that were due.
@@ -68,8 +69,8 @@ class LogDeletionQueue:
         Raises:
             StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
         """
-        due_deletions = [(due_ms, log_dir, path) for due_ms, log_dir, path in list(self._pending) if due_ms <= now_ms]
-        self._sync_renamed()  # must come first, or a crash could restore a partially deleted log
+        due_deletions = [entry for entry in list(self._pending) if entry[0] <= now_ms and only in (None, entry[1])]
+        self._sync_renamed(only)  # must come first, or a crash could restore a partially deleted log
         first_failure: StorageFailure | None = None
         for deletion in due_deletions:
             _, log_dir, path = deletion
@@ -84,10 +85,10 @@ class LogDeletionQueue:
             raise first_failure
         return len(due_deletions)
 
-    def _sync_renamed(self) -> None:
+    def _sync_renamed(self, only: LogDir | None) -> None:
         """Make the renames recorded by `schedule_directory_fsync` durable, with one fsync per log directory."""
-        while self._unsynced_dirs:
-            log_dir = self._unsynced_dirs.pop()
+        for log_dir in self._unsynced_dirs.copy() if only is None else self._unsynced_dirs & {only}:
+            self._unsynced_dirs.discard(log_dir)
             if log_dir.is_online:
                 log_dir.sync()
 

@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Sequence
+from functools import partial
 from os import pread, pwrite
 from typing import Any, TypeVar
 
@@ -13,7 +14,7 @@ from odradek import _platform
 from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
-from odradek.storage.errors import DESCRIPTOR_ERRNOS
+from odradek.storage.errors import DESCRIPTOR_ERRNOS, SPACE_ERRNOS, SyncFailed
 from odradek.storage.limits import ResourceLimit
 
 T = TypeVar("T")
@@ -29,6 +30,15 @@ def default_run_sync(sync: Callable[[int], None], fd: int, path: str) -> None:
     sync(fd)
 
 
+def _sync(run_sync: RunSync, sync: Callable[[int], None], fd: int, path: str) -> None:
+    try:
+        run_sync(sync, fd, path)
+    except OSError as error:
+        if error.errno in SPACE_ERRNOS:
+            raise SyncFailed(error.errno, error.strerror) from error
+        raise
+
+
 class PosixFile:
     """An open file descriptor.
 
@@ -36,7 +46,7 @@ class PosixFile:
     `close` is deferred until that count is zero, and the file counts towards `pinned_files` in the meantime.
     """
 
-    __slots__ = ("_is_close_requested", "_pin_count", "_pinned_files", "_run_sync", "fd", "path")
+    __slots__ = ("_is_close_requested", "_pin_count", "_pinned_files", "_run_sync", "fd", "path", "retry_when_full")
 
     def __init__(
         self, fd: int, path: str, run_sync: RunSync = default_run_sync, pinned_files: ResourceLimit | None = None
@@ -45,6 +55,7 @@ class PosixFile:
         self._pinned_files = pinned_files or ResourceLimit()
         self._run_sync = run_sync
         self.fd = fd  # -1 once closed
+        self.retry_when_full: Callable[[Callable[[], None], str], object] | None = None  # set by DiskFileSystem
         self._pin_count = 0
         self._is_close_requested = False
 
@@ -73,9 +84,14 @@ class PosixFile:
 
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
-        written = pwrite(self.fd, data, position)
-        if written != len(data):
-            self._write_remaining(data, written, position)
+        try:
+            written = pwrite(self.fd, data, position)
+            if written != len(data):
+                self._write_remaining(data, written, position)
+        except OSError as error:
+            if self.retry_when_full is None or error.errno not in SPACE_ERRNOS:
+                raise
+            self.retry_when_full(partial(self._write_remaining, data, 0, position), self.path)
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         """Write all `buffers` consecutively starting at `position`, or raise OSError."""
@@ -108,7 +124,7 @@ class PosixFile:
 
     def sync(self) -> None:
         """Block until the file's data and size are durable (fdatasync)."""
-        self._run_sync(_platform.fdatasync, self.fd, self.path)
+        _sync(self._run_sync, _platform.fdatasync, self.fd, self.path)
 
     def pin(self) -> None:
         """Keep the descriptor open until a matching `unpin`, even if `close` is called."""
@@ -158,6 +174,12 @@ class PosixDirectFile(PosixFile):
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         """Write all `buffers` consecutively starting at `position`, or raise OSError."""
+        if self.retry_when_full is None:
+            self._write_aligned(buffers, position)
+        else:
+            self.retry_when_full(partial(self._write_aligned, buffers, position), self.path)
+
+    def _write_aligned(self, buffers: Sequence[Buffer], position: int) -> None:
         block_bytes = self.block_bytes
         assert position % block_bytes == sum(map(len, buffers)) % block_bytes == 0, (position, buffers)
         aligned_buffer = self._buffer_pool.acquire()
@@ -331,7 +353,7 @@ class PosixFileSystem:
             while view:
                 view = view[os.write(fd, view) :]
             if sync:
-                self._run_sync(_platform.fdatasync, fd, path)
+                _sync(self._run_sync, _platform.fdatasync, fd, path)
         finally:
             os.close(fd)
 
@@ -401,7 +423,7 @@ class PosixFileSystem:
         """Make creations, renames and removals in `path` durable."""
         fd = self._open_with(os.open, path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            self._run_sync(_platform.fsync, fd, path)
+            _sync(self._run_sync, _platform.fsync, fd, path)
         finally:
             os.close(fd)
 

@@ -315,7 +315,11 @@ class LogCopier:
         step.high_watermark, step.log_start_offset = source.offsets.high_watermark, source.offsets.log_start_offset
         step.should_flush = should_flush
         if not truncate_fully and resume_offset == future_state.offsets.log_end_offset:
-            source.with_storage_errors("plan a copy of", lambda: self._plan_append(step, resume_offset, max_bytes))
+            try:
+                source.with_storage_errors("plan a copy of", lambda: self._plan_append(step, resume_offset, max_bytes))
+            except StorageFailure:
+                self.on_step_failed(step)
+                raise
         return step
 
     def _pop_truncation_offset(self) -> int | None:

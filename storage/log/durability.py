@@ -52,8 +52,8 @@ class FlushPlan:
         "_directories",
         "_files",
         "_fs",
-        "_paths_to_sync",
         "epoch_checkpoint",
+        "paths_to_sync",
         "segment_sizes",
         "skips_indexes",
         "target_offset",
@@ -75,7 +75,7 @@ class FlushPlan:
             file.pin()
         self._fs = fs
         self._files = files
-        self._paths_to_sync = paths_to_sync
+        self.paths_to_sync = paths_to_sync
         self._directories = directories
         self.target_offset = target_offset
         self.segment_sizes = segment_sizes
@@ -90,7 +90,7 @@ class FlushPlan:
         """
         path: str | None = None
         try:
-            for path in self._paths_to_sync:
+            for path in self.paths_to_sync:
                 self._sync_sealed(path)
             for file in self._files:
                 path = file.path
@@ -332,6 +332,7 @@ class LogDurability:
         plan.release()
         if plan.epoch_checkpoint is not None:
             state.epochs.on_save_failed(plan.epoch_checkpoint)
+        state.unsynced_files += plan.paths_to_sync
         state.is_dir_dirty = state.is_dir_dirty or plan.syncs_directory
         state.is_parent_dir_dirty = state.is_parent_dir_dirty or plan.syncs_parent_directory
 

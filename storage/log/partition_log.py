@@ -21,6 +21,7 @@ from odradek.protocol.records.batch import LOG_OVERHEAD
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
+from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult, LogAppender, roll
@@ -72,6 +73,7 @@ class PartitionLog:
         "_write_queue",
         "compaction",
         "direct_writes",
+        "disk",
         "durability",
         "tp",
         "transactions",
@@ -79,6 +81,7 @@ class PartitionLog:
 
     def __init__(self, state: LogState) -> None:
         self.tp = state.tp
+        self.disk = find_disk(state.fs, state.path)
         self._state = state
         self._offsets = state.offsets
         self._write_queue = state.write_queue

@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from odradek.storage.compaction.task import CleanedGroup
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.retention import SegmentDeletion, complete_deletion, detach_segments
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.damage import DamagedRange, iter_segment
@@ -154,6 +154,8 @@ class SegmentSwap:
         try:
             for segment in self._new_segments:
                 segment.rename_files("")
+        except DiskFull as error:  # not transient, because a segment may be partly renamed
+            raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from None
         except OSError as error:
             raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from error
         complete_deletion(self._state, self._deletion)

@@ -13,7 +13,7 @@ from struct import Struct
 
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptSnapshot
+from odradek.storage.errors import CorruptSnapshot, DiskFull
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager, batch_metadata_from_snapshot
 from odradek.storage.segment.names import SNAPSHOT_SUFFIX, SegmentFileName, parse_segment_file, segment_file_name
 
@@ -118,7 +118,13 @@ def take_snapshot(fs: FileSystem, directory: str, manager: ProducerStateManager,
     offset = manager.map_end_offset
     if offset <= manager.last_snapshot_offset:
         return False
-    fs.write_file(snapshot_path(directory, offset), encode_snapshot(manager.producers.values()), sync=sync)
+    try:
+        fs.write_file(snapshot_path(directory, offset), encode_snapshot(manager.producers.values()), sync=sync)
+    except DiskFull:
+        fs.unlink(snapshot_path(directory, offset))
+        if sync:
+            raise
+        return False  # recovery, and the roll with which retention frees space, must not depend on it
     manager.last_snapshot_offset = offset
     return True
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.env.fs import File, FileSystem
-from odradek.storage.errors import DESCRIPTOR_ERRNOS, CorruptIndex
+from odradek.storage.errors import DESCRIPTOR_ERRNOS, CorruptIndex, DiskFull
 from odradek.storage.segment.open_files import OpenSegmentHandle
 
 PAGE_ENTRIES: Final = 512  # the binary search ends with one read of at most this many entries
@@ -118,7 +118,8 @@ class IndexFile:
             try:
                 self._write_buffered()
             except OSError as error:
-                if error.errno not in DESCRIPTOR_ERRNOS:  # otherwise the entries stay buffered
+                # After a transient error, the entries stay buffered.
+                if error.errno not in DESCRIPTOR_ERRNOS and not isinstance(error, DiskFull):
                     raise
 
     def _write_buffered(self) -> File:

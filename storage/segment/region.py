@@ -7,9 +7,12 @@ in memory. The holder of a region must release it.
 
 from __future__ import annotations
 
+import errno
 from typing import Final
 
 from odradek.storage.env.fs import File, read_incrementally
+from odradek.storage.env.io_queue import QueuedFile
+from odradek.storage.errors import DiskBusy
 
 INITIAL_BUFFER_BYTES: Final = 4 * 1024 * 1024
 
@@ -23,9 +26,12 @@ class FileRegion:
         size: Length of the range in bytes.
     """
 
-    __slots__ = ("_file", "fd", "position", "size")
+    __slots__ = ("_file", "fd", "position", "queued_file", "size")
 
     def __init__(self, file: File, position: int, size: int) -> None:
+        self.queued_file = file if isinstance(file, QueuedFile) else None
+        if self.queued_file is not None and self.queued_file.fd < 0:
+            raise DiskBusy(errno.EBUSY, "the file is not open yet", file.path)
         file.pin()
         self._file: File | None = file
         self.fd = file.fd

@@ -25,7 +25,7 @@ from odradek.config.views import LONG_MAX, LogConfig
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import Buffer, File, FileSystem
-from odradek.storage.errors import CorruptIndex, IndexTooSmall
+from odradek.storage.errors import CorruptIndex, DiskBusy, IndexTooSmall
 from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.indexes import (
     MAX_RELATIVE_OFFSET,
@@ -263,7 +263,11 @@ class LogSegment:
                 raise CorruptIndex(self.time_index.file.path, "contains only zeros")
         except CorruptIndex as error:
             logger.warning("rebuilding index path=%s reason=%s", error.path, error.reason)
-            self.rebuild_indexes()
+            try:
+                self.rebuild_indexes()
+            except OSError:
+                self._unloaded_index_sizes = (1, 1)  # invalid sizes, so that the next call repeats the rebuild
+                raise
             return
         self.largest_timestamp = self.time_index.last_timestamp
         self.offset_of_largest_timestamp = self.time_index.last_offset
@@ -316,6 +320,7 @@ class LogSegment:
 
     def seal(self) -> None:
         """Make the segment inactive: write the final time index entry and trim the files."""
+        self.txn_index.write_pending()
         if self.log.is_direct:
             self.page_cache_position = self.log.size
         self.write_final_time_entry()
@@ -431,7 +436,10 @@ class LogSegment:
             now_ms: Current time in epoch milliseconds.
             incoming_timestamp: Max timestamp of the batch about to be appended.
         """
-        first_timestamp = self.first_timestamp()
+        try:
+            first_timestamp = self.first_timestamp()
+        except DiskBusy:
+            return 0  # a later append rolls the segment
         return incoming_timestamp - first_timestamp if first_timestamp >= 0 else now_ms - self.created_ms
 
     def retention_timestamp(self) -> int:
@@ -678,10 +686,9 @@ class LogSegment:
         Args:
             suffix: A suffix such as `.deleted`, or empty to restore the normal names.
         """
-        for extension in SEGMENT_SUFFIXES:
-            source = self._path(extension)
-            if self._fs.exists(source):
-                self._fs.rename(source, self._path_with_suffix(extension, suffix))
+        # Check all files first, so that a DiskBusy error changes nothing.
+        for extension in [extension for extension in SEGMENT_SUFFIXES if self._fs.exists(self._path(extension))]:
+            self._fs.rename(self._path(extension), self._path_with_suffix(extension, suffix))
         self.file_suffix = suffix
         self._update_paths()
 

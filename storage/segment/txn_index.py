@@ -8,11 +8,12 @@ Source: Kafka's TransactionIndex.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
 
 from odradek.storage.env.fs import File, FileSystem
-from odradek.storage.errors import CorruptIndex
+from odradek.storage.errors import CorruptIndex, DiskFull
 from odradek.storage.segment.names import CLEANED_SUFFIX
 from odradek.storage.segment.open_files import OpenSegmentHandle
 
@@ -55,13 +56,14 @@ class TransactionIndex:
         base_offset: Base offset of the segment.
     """
 
-    __slots__ = ("_file", "_fs", "base_offset", "open_segment_handle", "path", "size")
+    __slots__ = ("_file", "_fs", "_unwritten", "base_offset", "open_segment_handle", "path", "size")
 
     def __init__(self, fs: FileSystem, path: str, base_offset: int) -> None:
         self._fs = fs
         self.path = path
         self.base_offset = base_offset
         self.size = 0  # bytes in use
+        self._unwritten = b""  # the last entries, while the disk is full
         self._file: File | None = None
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
@@ -95,8 +97,16 @@ class TransactionIndex:
         Args:
             txn: The transaction whose abort marker was just appended to the segment.
         """
-        self._open(create=True).write_at(ENTRY.pack(VERSION, *txn), self.size)
+        self._unwritten += ENTRY.pack(VERSION, *txn)
         self.size += ENTRY.size
+        with suppress(DiskFull):  # the marker is already in the log, so readers must see its entry
+            self.write_pending()
+
+    def write_pending(self) -> None:
+        """Write the entries that found the disk full. Required before a flush or roll. May raise OSError."""
+        if self._unwritten:
+            self._open(create=True).write_at(self._unwritten, self.size - len(self._unwritten))
+            self._unwritten = b""
 
     def entries(self) -> list[AbortedTxn]:
         """Read and return all entries.
@@ -117,7 +127,11 @@ class TransactionIndex:
 
     def read_bytes(self) -> bytes:
         """Return the bytes of the file."""
-        return self._open(create=False).read_at(self.size, 0) if self.size else b""
+        return (
+            self._open(create=False).read_at(self.size - len(self._unwritten), 0) + self._unwritten
+            if self.size
+            else b""
+        )
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> tuple[list[AbortedTxn], bool]:
         """Find the aborted transactions that overlap an offset range.
@@ -143,6 +157,7 @@ class TransactionIndex:
         Args:
             offset: The offset that the log is truncated to.
         """
+        self.write_pending()
         retained_bytes = 0
         for txn in self.entries():
             if txn.last_offset >= offset:
@@ -174,6 +189,7 @@ class TransactionIndex:
 
     def prepare_flush(self) -> File | None:
         """Return the open file to fsync, or None if there is none."""
+        self.write_pending()
         return self._open(create=False) if self.size else self._file
 
     def close(self) -> None:

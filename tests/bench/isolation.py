@@ -20,6 +20,7 @@ from pathlib import Path
 
 from odradek.protocol.messages import REQUESTS
 from tests.bench import isolation_bombs, isolation_memory, isolation_requests
+from tests.bench.disks import hung_disk
 from tests.bench.kafka import process
 from tests.support import batches
 from tests.support.broker import BrokerProcess
@@ -135,6 +136,7 @@ SCENARIOS = [
     Scenario("memory-groups", isolation_memory.groups),
     Scenario("memory-offsets", isolation_memory.offsets),
     Scenario("memory-descriptors", isolation_memory.descriptors, should_start=False),
+    Scenario("hung-disk", hung_disk, should_start=False),
 ]
 
 

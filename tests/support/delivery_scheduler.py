@@ -8,6 +8,7 @@ from typing import Any
 
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.runtime.instruments import DeliveryStats
+from odradek.storage.env.disk import Disk
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS
 
 
@@ -27,6 +28,7 @@ class FakeScheduledPartition:
         self.delivery: FakeScheduledPartition | None = self
         self.fails = False
         self.path = f"/{tp}"
+        self.disk = Disk("/")
 
     def plan_search(self, now_ms: int) -> FakeScheduledPartition | None:
         return self if self.is_lagging else None

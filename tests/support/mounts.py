@@ -3,6 +3,7 @@
 Each is an ext4 file system on a loop device backed by a memfd, so the errors come from the real kernel:
 
 - `fill` and `exhaust_inodes` cause ENOSPC.
+- `freeze` makes every change hang until `thaw`.
 - `make_read_only` triggers an ext4 error, after which writes fail with EROFS.
 - `break_writes` seals the memfd. Writes reach the page cache, but write-back and the first fsync fail with EIO.
   A second fsync reports no error. Writes fail with EROFS once the journal detects the fault.
@@ -33,6 +34,7 @@ TOOLS = ("mkfs.ext4", "mount", "umount")
 
 _ADD_SEALS, _SEAL_GROW, _SEAL_WRITE = 1033, 0x4, 0x8
 _EXT4_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
+_FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _FILLER_NAME = ".filler"
 
 
@@ -94,6 +96,17 @@ class LoopDisk:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     # --- faults ---
+
+    def freeze(self) -> None:
+        """Block all changes. A process that is blocked cannot be killed before `thaw`."""
+        with _open_fd(self.path) as directory:
+            assert os.fstat(directory).st_dev == self._device and os.path.ismount(self.path)
+            fcntl.ioctl(directory, _FIFREEZE)
+
+    def thaw(self) -> None:
+        """Undo `freeze`."""
+        with _open_fd(self.path) as directory:
+            fcntl.ioctl(directory, _FITHAW)
 
     def make_read_only(self) -> None:
         """Trigger an ext4 error that remounts the file system read-only."""

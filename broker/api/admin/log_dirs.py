@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LONG_MAX
 from odradek.protocol.api_keys import ApiKey
@@ -188,7 +190,7 @@ class DescribeLogDirsApi:
     async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
         if log_dir.failure is not None:
             raise log_dir.failure
-        return await self._run_io(log_dir.path, log_dir.disk_space)
+        return await unless_stalled(partial(self._run_io, log_dir.path, log_dir.disk_space), log_dir.disk)
 
     def _describe_dir(
         self, log_dir: LogDir, space_or_error: DiskSpace | BaseException, context: RequestContext

@@ -28,7 +28,7 @@ ReplicationControlManager.electLeaders and ReplicaManager.deleteRecordsOnLocalLo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.elections import (
@@ -72,7 +72,8 @@ from odradek.protocol.messages.list_partition_reassignments import (
     OngoingPartitionReassignment,
     OngoingTopicReassignment,
 )
-from odradek.storage.errors import LogClosed
+from odradek.storage.env.disk import Disk
+from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.types import TopicPartition
 
 NO_LOW_WATERMARK = -1
@@ -84,10 +85,13 @@ class DeleteRecordsApi:
     Args:
         partitions: The partitions hosted by this broker.
         checkpoint_log_start_offsets: Completes once all previously set log start offsets are durable.
+            Returns the errors of the full or stalled disks, on which they are not.
     """
 
     def __init__(
-        self, partitions: PartitionManager, checkpoint_log_start_offsets: Callable[[], Awaitable[None]]
+        self,
+        partitions: PartitionManager,
+        checkpoint_log_start_offsets: Callable[[], Awaitable[Mapping[Disk, StorageFailure] | None]],
     ) -> None:
         self._partitions = partitions
         self._checkpoint_log_start_offsets = checkpoint_log_start_offsets
@@ -114,11 +118,14 @@ class DeleteRecordsApi:
                 except Exception as failure:
                     result.error_code = to_error_code(failure, context)
             topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
+        failures = None
         if accepted:
-            await self._checkpoint_log_start_offsets()
+            failures = await self._checkpoint_log_start_offsets()
         async for partition, result in sliced(accepted):
             if partition.log.is_closed:  # the topic was deleted, or the checkpoint write failed
                 result.error_code = to_error_code(LogClosed(str(partition.tp)), context)
+            elif failures and partition.log.disk in failures:
+                result.error_code = to_error_code(failures[partition.log.disk], context)
             else:
                 result.low_watermark = partition.log.log_start_offset
         return DeleteRecordsResponse(topics=topics)

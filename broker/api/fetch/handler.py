@@ -50,7 +50,7 @@ from odradek.protocol.fast.fetch import (
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
 from odradek.storage.delivery.watermark import ScanBudget
-from odradek.storage.errors import CheckPending, OffsetOutOfRange, StorageError, StorageFailure
+from odradek.storage.errors import CheckPending, DiskBusy, OffsetOutOfRange, StorageError, StorageFailure
 from odradek.storage.segment.region import MemoryRegion
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
@@ -60,6 +60,9 @@ READS_PER_CLOCK_CHECK: Final = 32
 
 REDUCED_FETCH_BYTES: Final = 1024 * 1024
 """The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
+
+DISK_WAIT_MS: Final = 1_000
+"""A fetch without records waits this long for a slow isolated disk, even if its max_wait_ms is lower."""
 
 _READ_ORDER: Final = attrgetter("order")
 
@@ -162,7 +165,7 @@ class DelayedFetch(DelayedOperation):
             return response
         # A fetch that only needs more time slices still responds to a client that has half-closed its connection.
         self._context.continues_after_disconnect = self._reader.can_respond() or not self._may_wait
-        self._purgatory.add(self, max(0, self._request.max_wait_ms))
+        self._purgatory.add(self, max(DISK_WAIT_MS if self._reader.awaits_disk() else 0, self._request.max_wait_ms))
         return self
 
     def try_complete(self, changed: set[Any]) -> None:
@@ -184,6 +187,7 @@ class DelayedFetch(DelayedOperation):
     def expire(self) -> None:
         """Complete the fetch with the available data, including batches that are due although no timer has fired."""
         self._may_wait = False
+        self._reader.may_await_disk = False
         self.try_complete(self.changed | self._reader.scheduled)
 
     def cancel(self) -> None:
@@ -206,7 +210,7 @@ class DelayedFetch(DelayedOperation):
                 reader.read(unread.pop())
             if unread and monotonic_ns() >= deadline_ns:
                 break
-        if not unread and (reader.can_respond() or not self._may_wait):
+        if not unread and (reader.can_respond() or not self._may_wait) and not reader.awaits_disk():
             response = self._build_response()
             self.cancel()
             return response
@@ -265,6 +269,7 @@ class _FetchReader:
         "_api",
         "_bytes_read",
         "_context",
+        "_has_busy_read",
         "_is_read_committed",
         "_max_bytes",
         "_min_bytes",
@@ -274,6 +279,7 @@ class _FetchReader:
         "_topic_id",
         "_topic_name",
         "leader_ids",
+        "may_await_disk",
         "scheduled",
     )
 
@@ -288,6 +294,8 @@ class _FetchReader:
         self._is_read_committed = request.isolation_level == READ_COMMITTED
         self._max_bytes = max_bytes
         self._min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
+        self._has_busy_read = False
+        self.may_await_disk = True
         self._bytes_read = 0
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._results: dict[CachedPartition, PartitionResult] = {}
@@ -300,6 +308,10 @@ class _FetchReader:
     def can_respond(self) -> bool:
         """Return whether the response can be sent without waiting."""
         return self._bytes_read >= self._min_bytes
+
+    def awaits_disk(self) -> bool:
+        """Return whether the response would be empty only because a disk was slow."""
+        return self._has_busy_read and self.may_await_disk and not self._bytes_read
 
     def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
         """Return the results in session order. They need sorting only if an idle partition changed during the wait."""
@@ -321,7 +333,13 @@ class _FetchReader:
             cached.watch(partition)
         except (PartitionError, StorageError) as failure:
             self._discard(result)
-            self._results[cached] = self._handle_error(params, partition, failure)
+            if partition is not None and isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy):
+                self._has_busy_read = True
+                result.size = 0
+                cached.watch(partition)
+                partition.durability.wake_when_disk_responds()
+            else:
+                self._results[cached] = self._handle_error(params, partition, failure)
 
     def _get_partition(self, params: PartitionParams) -> Partition:
         partitions, topic = self._api.partitions, params.topic
@@ -359,7 +377,7 @@ class _FetchReader:
         if log.delivery is not None:
             self.scheduled.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
-        if params.fetch_offset < max_offset and not self._may_pin_file():
+        if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file()):
             max_offset = params.fetch_offset  # the client gets these records with a later fetch
         max_bytes = max(0, min(params.max_bytes, self._max_bytes - self._bytes_read))
         records = log.read(

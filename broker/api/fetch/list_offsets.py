@@ -21,6 +21,7 @@ import asyncio
 import os.path
 from collections import Counter, defaultdict
 from contextlib import suppress
+from functools import partial
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
@@ -28,6 +29,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -160,7 +162,9 @@ class ListOffsetsApi:
                 return result_or_search
             log, search_result = partition.log, None
             try:
-                search_result = await self._search(os.path.dirname(log.path), result_or_search)
+                search_result = await unless_stalled(
+                    partial(self._search, os.path.dirname(log.path), result_or_search), log.disk
+                )
             except LogClosed:
                 continue  # a segment file was renamed during the search
             except StorageError:

@@ -77,6 +77,7 @@ class DelayedProduce(DelayedOperation):
         return (
             partition.failure is not None
             or not partition.is_leader
+            or partition.log.disk.is_blocked
             or partition.can_acknowledge(self._pending[partition].end_offset, self._call.acks)
         )
 
@@ -94,6 +95,8 @@ class DelayedProduce(DelayedOperation):
         if not partition.is_leader:
             return NotLeader(partition.leader_id, partition.leader_epoch)
         if not partition.can_acknowledge(end_offset, self._call.acks):
+            if partition.log.disk.is_blocked:
+                return partition.log.disk.unavailable_error()
             return ProduceTimeout(f"The append to {partition.tp} did not become durable within the request timeout.")
         if self._call.acks == ACKS_ALL and len(partition.isr) < partition.effective_min_isr:
             return NotEnoughReplicasAfterAppend(f"The ISR of {partition.tp} is now smaller than min.insync.replicas.")

@@ -112,7 +112,7 @@ class _Progress:
     must be awaited before the next append.
     """
 
-    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position", "wait")
+    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position", "size_bytes", "wait")
 
     def __init__(self, call: ProduceCall, context: RequestContext, appends: list[_Append]) -> None:
         self.call = call
@@ -120,6 +120,7 @@ class _Progress:
         self.appends = appends
         self.position = 0
         self.admitted_position = -1
+        self.size_bytes = 0  # computed when the request first waits for a disk
         self.wait: Callable[[], Awaitable[None]] | None = None
         self.pending: dict[Partition, PendingAppends] = {}
 
@@ -225,7 +226,7 @@ class ProduceApi:
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
                 progress.admitted_position = progress.position
-                progress.wait = durability.wait_for_append_capacity
+                progress.wait = partial(_wait_for_capacity, progress, append)
                 break
             self._append(progress.call, append, progress.pending, context)
             progress.position += 1
@@ -467,6 +468,15 @@ def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool, p
 
 def _is_compressed(append: _Append) -> bool:
     return len(append.records) > HEADER.size and bool(append.records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK)
+
+
+async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
+    if not progress.size_bytes:
+        progress.size_bytes = sum([len(other.records) for other in progress.appends])
+    try:
+        await append.partition.durability.wait_to_produce(progress.size_bytes)
+    except StorageError as failure:
+        append.validation = failure.with_traceback(None)
 
 
 def _is_worth_offloading(append: _Append) -> bool:

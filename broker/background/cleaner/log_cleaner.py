@@ -23,16 +23,17 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from odradek.broker.background.checkpoints import CHECKPOINT_POOL
+from odradek.broker.background.checkpoints import create_checkpoint_job
 from odradek.broker.background.cleaner.child import CleanerProcessDied, CleanerWorker, CleaningFailed
 from odradek.broker.background.cleaner.ipc import CleanFailureKind, CleanRequest
 from odradek.broker.background.cleaner.state import CleanerFailureTracker, CleanerStats, CleaningPass
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.batching import CoalescingJob
+from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.plan import DirtyRange, is_cleanable
@@ -98,7 +99,9 @@ class LogCleaner:
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
-        self.write_checkpoints = CoalescingJob(self._write_checkpoints)
+        self.write_checkpoints = create_checkpoint_job(
+            logs, partitions, executors, lambda log_dir: logs.checkpoint_cleaner_offsets(log_dir)
+        )
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
         self._passes: dict[TopicPartition, CleaningPass] = {}
@@ -208,8 +211,10 @@ class LogCleaner:
         for cleaning_pass in tuple(self._passes.values()):
             cleaning_pass.abort("the broker is shutting down")
         for cleaning_pass in tuple(self._passes.values()):
-            await cleaning_pass.done.wait()
-        await self._tasks.close()
+            with suppress(StorageFailure):
+                await unless_stalled(cleaning_pass.done.wait, cleaning_pass.log.disk)
+        if not self._passes:  # a child process that hangs in disk I/O cannot be killed
+            await self._tasks.close()
         await self._stop_idle_children()
 
     async def _run(self) -> None:
@@ -251,7 +256,8 @@ class LogCleaner:
         now_ns = self._clock.monotonic_ns()
         waiting_since_ns: dict[TopicPartition, int] = {}
         for log, dirty_range in candidates:
-            if len(self._passes) >= config.threads or self._is_closing:
+            running_count = sum(not running.log.disk.is_stalled for running in self._passes.values())
+            if running_count >= config.threads or self._is_closing:
                 waiting_since_ns[log.tp] = self._waiting_since_ns.get(log.tp, now_ns)
             elif not log.is_closed and log.tp not in self._passes and log.tp not in self._pause_counts:
                 self._start_pass(log, dirty_range, config)
@@ -294,6 +300,7 @@ class LogCleaner:
         return (
             log.tp in self._passes
             or log.tp in self._pause_counts
+            or log.disk.is_stalled
             or self.failure_tracker.should_skip(log, self._monotonic_ms())
         )
 
@@ -432,7 +439,10 @@ class LogCleaner:
         Aborting the pass does not interrupt this method.
         """
         log = cleaning_pass.log
-        run_in_executor = partial(self._executors.run_io, os.path.dirname(log.path))
+
+        def run_in_executor(step: Callable[[], None]) -> Awaitable[None]:
+            return retry_transient_io(partial(self._executors.run_io, os.path.dirname(log.path), step))
+
         swap = log.compaction.plan_swap(group, cleaning_pass.task.truncation_count)
         if swap is None:
             return False
@@ -441,9 +451,9 @@ class LogCleaner:
             await run_in_executor(swap.abort)
             return False
         await run_in_executor(swap.mark_sources_deleted)
+        await retry_transient(lambda: None if log.is_closed else swap.commit())
         if log.is_closed:
             return False
-        swap.commit()
         await run_in_executor(swap.sync)
         return True
 
@@ -461,13 +471,6 @@ class LogCleaner:
             cleaning_pass.report_completed(result.end_offset, stats, self._clock.monotonic_ns()),
             stats.records_read - stats.records_written,
         )
-
-    async def _write_checkpoints(self) -> None:
-        """Write the checkpoint files that have changed."""
-        try:
-            await self._executors.run_io(CHECKPOINT_POOL, self._logs.checkpoint_cleaner_offsets)
-        except StorageFailure as failure:
-            self._partitions.handle_storage_failure(failure)
 
     # --- failure handling ---
 

@@ -274,8 +274,10 @@ class AlterLogDirsManager:
             raise LogDirOffline(
                 f"{', '.join(offline_paths)} is offline and may already hold a future log for {partition.tp}"
             )
+        if log_dir.disk.is_stalled or log_dir.disk.is_full:
+            raise log_dir.disk.unavailable_error()
         if log_dir.may_have_checkpoint_entry(partition.tp):  # the future log must not inherit a stale recovery point
-            await self._checkpoints.checkpoint_all()
+            await self._checkpoints.checkpoint_dir(log_dir)
         try:
             return await self._creator.create(partition.tp, log_dir, partition.log.config)
         except LogClosed as error:

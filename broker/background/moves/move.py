@@ -15,8 +15,10 @@ from functools import partial
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.registry import FutureLog
+from odradek.storage.errors import StorageFailure
 from odradek.storage.log.copier import CopyStep, LogCopier
 
 logger = logging.getLogger(__name__)
@@ -202,13 +204,20 @@ class CopyStepRunner:
         Raises:
             StorageError: The step failed. The future log is revalidated before the next step.
         """
+        if move.destination.disk.is_full or move.future_log.is_step_running:  # an abandoned step may still be running
+            raise move.destination.disk.unavailable_error()
+        await unless_stalled(partial(self._run, move, max_bytes, should_flush), move.source.disk, move.destination.disk)
+
+    async def _run(self, move: LogDirMove, max_bytes: int, should_flush: bool) -> None:
         step = move.copier.plan(max_bytes, should_flush=should_flush)
         future_log = move.future_log
         future_log.begin_step()
         try:
             await self._executors.run_io(f"{move.destination.path} moves", partial(_run_step, future_log, step))
-        except BaseException:
+        except BaseException as failure:
             move.copier.on_step_failed(step)
+            if isinstance(failure, StorageFailure):
+                move.partition.fail_log_dir(failure)  # the caller may have stopped waiting
             raise
         else:
             move.copier.on_step_completed(step)

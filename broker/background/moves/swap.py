@@ -162,7 +162,7 @@ class FutureLogSwapper:
         """
         log_start_offset = move.future_log.log.log_start_to_checkpoint
         if log_start_offset not in (None, checkpointed_offset) and not move.is_stopped:
-            await self._checkpoints.checkpoint_log_start_offsets()
+            await self._checkpoints.checkpoint_log_start_offsets.run_in(move.destination)
         return log_start_offset
 
     async def _replace(self, move: LogDirMove) -> None:

@@ -71,7 +71,7 @@ from odradek.broker.metadata.snapshot import (
     broker_record,
     snapshot_deletion_reason,
 )
-from odradek.broker.runtime.descriptors import retry_transient
+from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
@@ -581,7 +581,7 @@ class Controller:
         plan = await retry_transient(self._log.plan_flush)
         if plan is not None:
             try:
-                await self._run_in_executor(plan.run)
+                await retry_transient_io(partial(self._run_in_executor, plan.run))
             except BaseException:
                 self._log.on_flush_failed(plan)
                 raise
@@ -607,7 +607,14 @@ class Controller:
 
     async def _write_snapshot(self) -> None:
         image = self.image
-        await self._run_in_executor(lambda: self._log.create_snapshot(image))
+        try:
+            await self._run_in_executor(lambda: self._log.create_snapshot(image))
+        except StorageFailure as failure:
+            if not failure.is_transient:
+                raise
+            logger.warning("metadata snapshot postponed reason=%s", failure)
+            self._snapshot_task = None
+            return
         self._log.on_snapshot_created(image)
         self._last_snapshot_ns = self._clock.monotonic_ns()
         self._snapshot_task = None
@@ -632,7 +639,7 @@ class Controller:
             await self._run_in_executor(partial(log.delete_snapshot, snapshot_id))
             log.advance_log_start(snapshots[0].id)
             while (deletion := await retry_transient(log.delete_old_segments)) is not None:
-                await self._run_in_executor(deletion.rename)
+                await retry_transient_io(partial(self._run_in_executor, deletion.rename))
                 log.on_segments_renamed(deletion)
         self._retention_task = None
 

@@ -95,6 +95,12 @@ def _dir_status_sources(log_manager: LogManager, monitor: LogDirMonitor) -> Iter
         custom.DIR_CORDONED,
         lambda: (((log_dir.path,), int(log_dir.path in log_manager.cordoned_paths)) for log_dir in log_manager.dirs),
     )
+    yield MetricSource(
+        custom.DIR_FULL, lambda: (((log_dir.path,), int(log_dir.disk.is_full)) for log_dir in log_manager.dirs)
+    )
+    yield MetricSource(
+        custom.DIR_STALLED, lambda: (((log_dir.path,), int(log_dir.disk.is_stalled)) for log_dir in log_manager.dirs)
+    )
     yield TableSource((custom.DIR_LOG_COUNT, custom.DIR_SIZE_BYTES), lambda: _dir_usage_rows(log_manager))
     yield MetricSource(custom.DIR_TOTAL_BYTES, lambda: _disk_space_samples(monitor, lambda space: space.total_bytes))
     yield MetricSource(custom.DIR_USABLE_BYTES, lambda: _disk_space_samples(monitor, lambda space: space.usable_bytes))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from odradek.broker.monitoring.http.server import HttpRequest, HttpResponse, HttpRoutes, text_response
+from odradek.storage.env.disk import Disk
 
 ReadinessCheck = Callable[[], str]
 """Returns the reason the broker is not ready, or an empty string if it is ready."""
@@ -15,12 +16,15 @@ ScrapeHandler = Callable[[str, str], Awaitable[tuple[str, bytes, bool]]]
 NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 
-def metrics_and_health_routes(scrape: ScrapeHandler, not_ready_reason: ReadinessCheck) -> HttpRoutes:
+def metrics_and_health_routes(
+    scrape: ScrapeHandler, not_ready_reason: ReadinessCheck, disks: Sequence[Disk] = ()
+) -> HttpRoutes:
     """Build the routes that are served even when the status page is disabled.
 
     Args:
         scrape: Produces the `/metrics` response.
         not_ready_reason: Decides whether `/readyz` returns 200 or 503.
+        disks: `/healthz` names the full and stalled ones. It still returns 200, because a restart would not help.
 
     Returns:
         The handlers by path.
@@ -31,7 +35,8 @@ def metrics_and_health_routes(scrape: ScrapeHandler, not_ready_reason: Readiness
         return HttpResponse("200 OK", content_type, body, is_gzip=is_gzip)
 
     async def healthz(request: HttpRequest) -> HttpResponse:
-        return text_response("ok")
+        problems = [str(disk.unavailable_error()) for disk in disks if disk.is_stalled or disk.is_full]
+        return text_response(f"degraded: {' '.join(problems)}" if problems else "ok")
 
     async def readyz(request: HttpRequest) -> HttpResponse:
         reason = not_ready_reason()

@@ -19,6 +19,7 @@ from functools import partial
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
 from odradek.storage.log.timestamp_search import UNKNOWN_TIMESTAMP, RecordTimestampLookup
@@ -266,9 +267,12 @@ class RecordTimestampCache:
     ) -> None:
         if not chunk:
             return
-        outcomes = await self._executors.run_io(
-            directory, partial(_execute_lookups, [lookup for _, lookup, _ in chunk])
-        )
+        execute = partial(_execute_lookups, [lookup for _, lookup, _ in chunk])
+        disk = chunk[0][0].partition.log.disk
+        try:
+            outcomes = await unless_stalled(partial(self._executors.run_io, directory, execute), disk)
+        except StorageFailure:
+            return  # the next refresh requests these offsets again
         for (timestamps, lookup, offsets), outcome in zip(chunk, outcomes, strict=True):
             if not timestamps.partition.log.is_search_valid(lookup):
                 continue  # the log changed during the lookup; the next refresh requests these offsets again

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess
+from tests.support.injected_disk import InjectedDisk
 from tests.support.mounts import LoopDisk
 from tests.support.raw_client import RawClient, eventually
 from tests.support.wire import Struct
@@ -88,7 +91,7 @@ class Writer:
 class DiskFaultHarness:
     """A broker process, its faulty disk and one writer per partition."""
 
-    def __init__(self, root: Path, disk: LoopDisk) -> None:
+    def __init__(self, root: Path, disk: LoopDisk | InjectedDisk) -> None:
         self.disk = disk
         self.good = root / "good"
         self.bad = disk.path / "logs"
@@ -164,6 +167,28 @@ class DiskFaultHarness:
         """Assert that producing to the faulty disk fails and takes its directory offline."""
         assert offline_writers[0].send_until_error(self.client) == KAFKA_STORAGE_ERROR
         self.assert_bad_dir_offline(offline_writers, reason)
+
+    def assert_bad_dir_full(self, writers: Sequence[Writer]) -> None:
+        """Assert that only the faulty directory rejects records, and that it stays online and readable."""
+        for writer in writers:
+            assert writer.send_until_error(self.client) == KAFKA_STORAGE_ERROR
+            writer.check(self.client)
+        assert self.metric("odradek_log_dir_full") == 1
+        assert self.metric("kafka_log_logmanager_offlinelogdirectorycount") == 0
+        for writer in self.writers_in(self.good):
+            writer.check_with_retry(self.client)
+
+    def assert_recovers(self) -> None:
+        """Assert that all partitions accept records without a restart, and that the files are intact at shutdown."""
+        eventually(lambda: self.broker.http_get("/healthz").strip() == "ok")
+        for writer in self.writers.values():
+            writer.check_with_retry(self.client)
+        self.client.close()
+        assert self.broker.stop() == 0
+        assert (self.bad / CLEAN_SHUTDOWN_FILE).exists()
+        command = [sys.executable, "-m", "odradek", "verify", str(self.good), str(self.bad)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
 
     def describe_log_dirs(self) -> list[Struct]:
         """Return the DescribeLogDirs results for all directories."""

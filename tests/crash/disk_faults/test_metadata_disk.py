@@ -36,7 +36,6 @@ def create(client: RawClient, name: str) -> int:
         ("make_read_only", "Read-only file system"),
         ("break_writes", "Input/output error"),
         ("power_off", "Input/output error"),
-        ("fill", "No space left on device"),
     ],
 )
 def test_broker_exits_when_metadata_write_fails(broker: BrokerProcess, disk: LoopDisk, fault: str, reason: str) -> None:
@@ -47,16 +46,14 @@ def test_broker_exits_when_metadata_write_fails(broker: BrokerProcess, disk: Loo
         client.append("t", batches.from_values("v"))
         getattr(disk, fault)()
         with suppress(ConnectionClosed):  # the new topic's log may fail first
-            while (code := create(client, f"more-{len(names)}")) == 0:  # until the allocated block is full
+            while (code := create(client, f"more-{len(names)}")) == 0:
                 names.append(f"more-{len(names)}")
             assert code == NOT_CONTROLLER
     assert broker.wait(timeout_s=15) == 1
     (line,) = [line for line in broker.log_text().splitlines() if "stopping reason=" in line]
     assert "the cluster metadata failed" in line and reason in line
     assert not (disk.path / "logs" / CLEAN_SHUTDOWN_FILE).exists()
-    if fault != "fill":
-        disk.repair()
-    disk.free()
+    disk.repair()
     broker.start()
     with RawClient((broker.host, broker.port)) as client:
         assert client.topic_names() in ({"t", *names}, {"t", *names, f"more-{len(names)}"})

@@ -39,7 +39,6 @@ def restart_and_verify_move(harness: DiskFaultHarness, writer: Writer, path: obj
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
-        ("fill", "No space left on device"),
         ("break_writes", "Input/output error"),
         ("power_off", "Input/output error"),
     ],
@@ -57,8 +56,24 @@ def test_destination_failure_aborts_move_and_keeps_partition_online(
     writer.send_many(harness.client, 3)
     assert log_dirs.move(harness.client, str(harness.bad), TOPIC, writer.partition) == KAFKA_STORAGE_ERROR
     harness.stop()
-    harness.disk.free() if fault == "fill" else harness.disk.repair()
+    harness.disk.repair()
     restart_and_verify_move(harness, writer, harness.bad)
+
+
+@pytest.mark.parametrize(("fault", "repair"), [("fill", "free"), ("freeze", "thaw")])
+def test_move_continues_when_destination_recovers(harness: DiskFaultHarness, fault: str, repair: str) -> None:
+    harness.start_filled({**FLUSHED, "odradek.log.dir.stall.timeout.ms": "1000"}, count=40, segment_bytes=str(MIB))
+    writer = harness.writers_in(harness.good)[0]
+    begin_move(harness, writer, harness.bad)
+    getattr(harness.disk, fault)()
+    try:
+        log_dirs.set_move_throttle(harness.client, None)
+        eventually(lambda: "move delayed by error" in harness.broker.log_text())
+        writer.send_many(harness.client, 3)
+    finally:
+        getattr(harness.disk, repair)()
+    log_dirs.wait_until_only_in(harness.client, harness.bad, TOPIC, writer.partition)
+    harness.assert_recovers()
 
 
 def test_source_failure_takes_partition_offline_until_repaired(harness: DiskFaultHarness) -> None:

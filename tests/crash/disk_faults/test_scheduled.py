@@ -18,7 +18,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-@pytest.mark.parametrize(("fault", "repair"), [("fill", "free"), ("power_off", "repair")])
+@pytest.mark.parametrize(("fault", "repair"), [("break_writes", "repair"), ("power_off", "repair")])
 def test_pending_records_in_failed_directory_are_delivered_after_repair(
     harness: DiskFaultHarness, fault: str, repair: str
 ) -> None:

@@ -82,6 +82,8 @@ HEALTHY: Mapping[str, str] = {
     series("kafka_log_logmanager_logdirectoryoffline", 'logDirectory="/data"'): constant(0),
     series("kafka_server_replicamanager_offlinereplicacount"): constant(0),
     series("odradek_log_dir_total_bytes", DIRECTORY): constant(1e12),
+    series("odradek_log_dir_stalled", DIRECTORY): constant(0),
+    series("odradek_log_dir_full", DIRECTORY): constant(0),
     USABLE: f"4e11-1e8x{DURATION_MINUTES}",
     **buckets(SYNC, DIRECTORY, growing(60), growing(60)),
     series("odradek_log_writeback_wait_seconds_total"): growing(0.6),
@@ -147,6 +149,8 @@ CASES = (
         11,
         {series("kafka_server_replicamanager_offlinereplicacount"): step_change(10, 0, 7)},
     ),
+    Case("OdradekDiskStalled", 11, {series("odradek_log_dir_stalled", DIRECTORY): step_change(10, 0, 1)}),
+    Case("OdradekDiskFull", 11, {series("odradek_log_dir_full", DIRECTORY): step_change(10, 0, 1)}),
     # Nearly full but constant, so the predictive alert does not fire.
     Case("OdradekDiskAlmostFull", 5, {USABLE: constant(4e10)}),
     Case("OdradekDiskFillsSoon", 16, {USABLE: f"4e11-2e9x{DURATION_MINUTES}"}),

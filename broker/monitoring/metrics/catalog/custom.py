@@ -36,6 +36,18 @@ DIR_CORDONED = _metric(
     "1 if the log directory is cordoned (accepts no new partitions), otherwise 0",
     ("dir",),
 )
+DIR_FULL = _metric(
+    "odradek_log_dir_full",
+    MetricType.GAUGE,
+    "1 if the log directory rejects produce requests for lack of disk space, otherwise 0",
+    ("dir",),
+)
+DIR_STALLED = _metric(
+    "odradek_log_dir_stalled",
+    MetricType.GAUGE,
+    "1 if an operation on the log directory has exceeded odradek.log.dir.stall.timeout.ms, otherwise 0",
+    ("dir",),
+)
 DIR_TOTAL_BYTES = _metric(
     "odradek_log_dir_total_bytes",
     MetricType.GAUGE,

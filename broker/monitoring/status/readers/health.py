@@ -58,6 +58,8 @@ def _check_log_dirs(components: MonitoredComponents) -> Iterator[HealthIssue]:
     for log_dir in components.log_manager.dirs:
         if log_dir.failure is not None:
             yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
+        elif log_dir.disk.is_stalled or log_dir.disk.is_full:
+            yield HealthIssue(HealthLevel.ERROR, f"{log_dir.disk.unavailable_error()} Produce requests are rejected.")
         elif log_dir in disk_space_by_dir:
             space = disk_space_by_dir[log_dir]
             free_ratio = space.usable_bytes / max(space.total_bytes, 1)

@@ -234,15 +234,15 @@ async def test_concurrent_purges_are_serialized(harness: CheckpointHarness, monk
     harness.host.default_config = LogConfig(file_delete_delay_ms=0)
     harness.host.create("t", partitions=8)
     harness.host.delete("t")
-    running, max_running = 0, 0
+    running, max_running = [], 0
     purge = LogDeletionQueue.purge
 
-    def recording_purge(logs: LogDeletionQueue, now_ms: int) -> int:
-        nonlocal running, max_running
-        running += 1
-        max_running = max(max_running, running)
-        count = purge(logs, now_ms)
-        running -= 1
+    def recording_purge(logs: LogDeletionQueue, now_ms: int, log_dir: Any) -> int:
+        nonlocal max_running
+        running.append(log_dir)
+        max_running = max(max_running, running.count(log_dir))
+        count = purge(logs, now_ms, log_dir)
+        running.remove(log_dir)
         return count
 
     monkeypatch.setattr(LogDeletionQueue, "purge", recording_purge)

@@ -160,7 +160,7 @@ async def test_synced_pages_over_page_cache_limit_are_evicted_in_executor(gated:
     ((path, position, size),) = gated.host.page_cache_evictions
     assert (path[-4:], position, size) == (".log", 0, 8192)
     assert gated.host.page_cache.dropped_bytes == 8192
-    assert gated.executors.executed[-1] == "page cache"
+    assert gated.executors.executed[-1].startswith("page cache:")
 
 
 async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> None:

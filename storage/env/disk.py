@@ -1,0 +1,147 @@
+"""The state of the disk behind a log directory: whether it is full or stalled, and its emergency space.
+
+Another process can fill a disk between two checks of its free space. Deleting a topic and starting the broker then
+still need a few blocks. This emergency space is allocated beyond the end of the `.lock` file, where Kafka and backup
+tools ignore it, and is released in steps when an operation fails for lack of space.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from typing import Any, Final
+
+from odradek import _platform
+from odradek.storage.env.io_queue import IoQueue
+from odradek.storage.errors import SPACE_ERRNOS, DiskBusy, DiskFull, StorageFailure, SyncFailed
+
+MAX_EMERGENCY_BYTES: Final = 16 * 1024 * 1024
+EMERGENCY_STEP_BYTES: Final = 128 * 1024
+STALL_POLL_INTERVAL_S: Final = 0.025
+_METADATA_LOG: Final = "/__cluster_metadata-0"
+_STAT_BLOCK_BYTES: Final = 512
+
+
+class Disk:
+    """The disk of one log directory.
+
+    Args:
+        path: The log directory.
+        is_isolated: Whether the event loop uses the directory through an IoQueue. Only such a disk can be stalled.
+    """
+
+    def __init__(self, path: str, *, is_isolated: bool = False) -> None:
+        self.path = path
+        self.queue = IoQueue(path) if is_isolated else None
+        self.is_full = False  # set by any thread, and cleared by the directory monitor
+        self.is_stalled = False  # written by the directory monitor
+        self.lock_path = ""  # set once the directory is locked
+        self.emergency_bytes = 0  # the target size; 0 during startup, which may use all of it
+        self.waiting_bytes = 0  # size of the Produce requests that wait for this disk
+        self.max_waiting_bytes = 0
+        self._emergency_lock = threading.Lock()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether accepted appends cannot be written for now, so that their producers should stop waiting."""
+        return self.is_stalled or (self.queue is not None and bool(self.queue.postponed_paths))
+
+    def unavailable_error(self) -> StorageFailure:
+        """Return the transient error for an operation that is rejected because the disk is full or not responding."""
+        is_full = self.is_full and not self.is_stalled
+        failure = StorageFailure(f"Log directory {self.path} is {'full' if is_full else 'not responding'}.", self.path)
+        failure.__cause__ = DiskFull(errno.ENOSPC, "full") if is_full else DiskBusy(errno.EBUSY, "not responding")
+        return failure
+
+    def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None]) -> Any:
+        """Run a blocking call for a thread that also serves other disks.
+
+        Args:
+            call: The call. Its exceptions propagate.
+            undo: Receives the result if the call succeeds after it was abandoned.
+
+        Returns:
+            The result of the call.
+
+        Raises:
+            StorageFailure: The disk is stalled.
+        """
+        if self.is_stalled:
+            raise self.unavailable_error()
+        if self.queue is None or self.queue.is_on_loop:
+            return call()
+        future: Future[Any] = Future()
+        # Tracking the whole call keeps the disk stalled until `undo` has finished.
+        threading.Thread(target=self.queue.track, args=(lambda: _complete(future, call, undo),), daemon=True).start()
+        while not wait([future], STALL_POLL_INTERVAL_S).done:
+            self._abandon_if_stalled(future)
+        return future.result()
+
+    def _abandon_if_stalled(self, future: Future[Any]) -> None:
+        if self.is_stalled and future.cancel():
+            raise self.unavailable_error()
+
+    def run_with_emergency_space(self, call: Callable[[], Any], path: str, is_essential: bool = False) -> Any:
+        """Run an idempotent operation, releasing emergency space for as long as it finds the disk full.
+
+        Args:
+            call: The operation.
+            path: The file that it changes.
+            is_essential: Whether deleting data depends on the operation. This is assumed for the metadata log.
+
+        Returns:
+            The result of the call.
+
+        Raises:
+            DiskFull: No more emergency space is available for this file.
+        """
+        while True:
+            try:
+                return call()
+            except OSError as error:
+                if error.errno not in SPACE_ERRNOS or isinstance(error, SyncFailed):
+                    raise
+                self.is_full = True
+                is_essential = is_essential or (_METADATA_LOG in path and ".checkpoint" not in path)
+                # Half is kept for essential operations, and half of that for the next startup.
+                if not self._release_emergency_space(self.emergency_bytes // (4 if is_essential else 2)):
+                    raise DiskFull(error.errno, error.strerror, error.filename) from error
+
+    def _release_emergency_space(self, min_bytes: int) -> bool:
+        with self._emergency_lock, suppress(OSError):
+            size = self._allocated_bytes()
+            if size > min_bytes:
+                os.truncate(self.lock_path, size)  # blocks beyond the end of a file cannot be freed in part
+                os.truncate(self.lock_path, max(size - EMERGENCY_STEP_BYTES, min_bytes))
+                return self._allocated_bytes() < size
+        return False
+
+    def allocate_emergency_space(self) -> None:
+        """Allocate `emergency_bytes` if the file system supports it. Blocks on disk I/O."""
+        with self._emergency_lock, suppress(OSError):
+            if self._allocated_bytes() < self.emergency_bytes:
+                fd = os.open(self.lock_path, os.O_WRONLY)
+                try:
+                    _platform.reserve_blocks(fd, self.emergency_bytes)
+                finally:
+                    os.close(fd)
+
+    def _allocated_bytes(self) -> int:
+        return os.stat(self.lock_path).st_blocks * _STAT_BLOCK_BYTES
+
+
+def _complete(future: Future[Any], call: Callable[[], Any], undo: Callable[[Any], None]) -> None:
+    try:
+        result = call()
+    except Exception as failure:
+        if future.set_running_or_notify_cancel():
+            future.set_exception(failure)
+        return
+    if future.set_running_or_notify_cancel():
+        future.set_result(result)
+    else:
+        undo(result)

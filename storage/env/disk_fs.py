@@ -1,0 +1,130 @@
+"""The broker's FileSystem, which passes each operation through the `Disk` of its log directory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+
+from odradek import _platform
+from odradek.storage.env.disk import Disk
+from odradek.storage.env.fs import DirectFile, DirLock, File, FileSystem
+from odradek.storage.env.io_queue import QueuedFile
+from odradek.storage.env.posix import PosixFile, PosixFileSystem
+from odradek.storage.limits import ResourceLimit
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_NO_DISK = Disk("")
+
+
+def find_disk(fs: FileSystem, path: str) -> Disk:
+    """Look up the disk that holds a path.
+
+    Args:
+        fs: Any file system.
+        path: A log directory or a path in it.
+
+    Returns:
+        The disk, or a new one that is not isolated if `fs` does not know the directory.
+    """
+    disk = fs.disk_for(path) if isinstance(fs, DiskFileSystem) else _NO_DISK
+    return Disk(path) if disk is _NO_DISK else disk
+
+
+def _route(
+    method: Callable[Concatenate[PosixFileSystem, P], T], *, is_read: bool = False, is_essential: bool = False
+) -> Any:
+    """Turn a PosixFileSystem method whose first argument is a path into a DiskFileSystem method."""
+    name = method.__name__
+
+    def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
+        disk = self.disk_for(path)
+        call = partial(
+            disk.run_with_emergency_space, partial(getattr(self.posix, name), path, *args, **kwargs), path, is_essential
+        )
+        return call() if disk.queue is None else disk.queue.run(call, path, is_read=is_read)
+
+    return routed
+
+
+class DiskFileSystem:
+    """Adds emergency space and disk isolation to the POSIX file system.
+
+    Args:
+        posix: Performs the operations.
+        disks: The disks of all log directories.
+        pinned_files: Counts the closed files that are still in use.
+    """
+
+    def __init__(self, posix: PosixFileSystem, disks: Iterable[Disk], pinned_files: ResourceLimit) -> None:
+        self._pinned_files = pinned_files
+        self.posix = posix
+        self._disks = sorted(disks, key=lambda disk: -len(disk.path))  # log directories may be nested
+
+    def disk_for(self, path: str) -> Disk:
+        """Return the disk that holds `path`, or a placeholder."""
+        for disk in self._disks:
+            if path.startswith(disk.path + os.sep) or path == disk.path:
+                return disk
+        return _NO_DISK
+
+    def open(self, path: str, *, create: bool = False, writable: bool = True) -> File:
+        """Open a file. The event loop may get one whose opening is still queued."""
+        disk = self.disk_for(path)
+        open_file = partial(_open, disk, partial(self.posix.open, path, create=create, writable=writable), path)
+        if disk.queue is None:
+            return open_file()
+        file = QueuedFile(disk.queue, path, self._pinned_files)
+        disk.queue.run(lambda: file.attach(open_file()), path)
+        return file
+
+    def open_direct(self, path: str) -> DirectFile | None:
+        """Open an existing file with O_DIRECT; return None if the file system does not support it."""
+        disk = self.disk_for(path)
+        open_file = partial(self.posix.open_direct, path)
+        direct_file = open_file() if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
+        if direct_file is None:
+            return None
+        direct_file.retry_when_full = disk.run_with_emergency_space
+        if disk.queue is None:
+            return direct_file
+        file = QueuedFile(disk.queue, path, self._pinned_files)
+        file.attach(direct_file)
+        file.block_bytes = direct_file.block_bytes
+        return file
+
+    def lock(self, path: str) -> DirLock:
+        """Lock a log directory, whose emergency space may be used from then on."""
+        lock = self.posix.lock(path)
+        find_disk(self, path).lock_path = path
+        return lock
+
+    drop_cached = _route(PosixFileSystem.drop_cached, is_read=True)
+    exists = _route(PosixFileSystem.exists, is_read=True)
+    file_size = _route(PosixFileSystem.file_size, is_read=True)
+    is_dir = _route(PosixFileSystem.is_dir, is_read=True)
+    list_dir = _route(PosixFileSystem.list_dir, is_read=True)
+    mtime_ms = _route(PosixFileSystem.mtime_ms, is_read=True)
+    open_dir = _route(PosixFileSystem.open_dir, is_read=True)
+    read_file = _route(PosixFileSystem.read_file, is_read=True)
+    realpath = _route(PosixFileSystem.realpath, is_read=True)
+    space = _route(PosixFileSystem.space, is_read=True)
+
+    make_dirs = _route(PosixFileSystem.make_dirs)
+    remove_dir = _route(PosixFileSystem.remove_dir)
+    rename = _route(PosixFileSystem.rename, is_essential=True)
+    set_mtime_ms = _route(PosixFileSystem.set_mtime_ms)
+    sync_dir = _route(PosixFileSystem.sync_dir)
+    unlink = _route(PosixFileSystem.unlink)
+    write_file = _route(PosixFileSystem.write_file)
+
+
+def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:
+    file = cast(PosixFile, disk.run_with_emergency_space(open_file, path))
+    file.retry_when_full = disk.run_with_emergency_space
+    if disk.queue is not None:
+        _platform.disable_atime(file.fd)  # or a read from the page cache could wait for the journal
+    return file

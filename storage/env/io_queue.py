@@ -1,0 +1,570 @@
+"""Runs the event loop's file operations on one log directory in a thread, so that a hung disk cannot block the loop.
+
+The queue's thread runs the operations in order. For the event loop, there are three kinds:
+
+- Writes, truncations and closes are only queued. Consecutive writes to a file are merged, and reads include them.
+- Other changes, such as a rename, are awaited briefly. After that they are treated as successful and stay queued.
+- Reads that miss the page cache are awaited briefly. After that they raise DiskBusy.
+
+The files therefore lag behind the logs, as if the process had been killed a little earlier. An append is acknowledged
+only after `notify` reports it as written, and other threads wait for earlier operations before they use the directory.
+
+An operation that nobody awaits cannot be undone. It is retried if the disk is full, and any other error
+fails the directory. Writes that find no space are postponed, so that reads and deletions can overtake them.
+
+See docs/design/adr/0023-disk-isolation.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from threading import get_ident
+from time import monotonic, sleep
+from typing import Any, Final, Protocol
+
+from odradek._platform import read_resident
+from odradek.storage.env.fs import Buffer, File
+from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
+from odradek.storage.limits import ResourceLimit
+
+MAX_WAIT_S: Final = 0.04
+WAIT_WINDOW_S: Final = 0.2
+FAST_WAIT_S: Final = 0.002
+"""The event loop waits for a disk for at most MAX_WAIT_S per window. Waits up to FAST_WAIT_S are not counted."""
+MAX_QUEUED_BYTES: Final = 8 * 1024 * 1024
+"""Producers wait while a directory has more unwritten data than this."""
+MAX_MERGED_BYTES: Final = 256 * 1024
+"""A write of this size starts immediately instead of at the end of the event loop iteration."""
+RETRY_INTERVAL_S: Final = 0.1
+
+
+class EventLoop(Protocol):
+    """The part of an asyncio event loop that the queue needs."""
+
+    def call_soon(self, callback: Callable[[], object], /) -> object:
+        """Run a callback in the next iteration."""
+
+    def call_soon_threadsafe(self, callback: Callable[[], object], /) -> object:
+        """Schedule a callback from another thread."""
+
+
+class _Operation:
+    """A queued call. `file` is set for the kinds that can be postponed, and `data` is not empty for a write."""
+
+    def __init__(self, call: Callable[[], Any], path: str, file: QueuedFile | None = None) -> None:
+        self.call = call
+        self.path = path
+        self.file = file
+        self.position = 0
+        self.data = bytearray()
+        self.batch_number = 0
+        self.is_cleanup = False  # runs even if the directory has failed
+        self.is_read = False
+        self.waiter: SimpleQueue[tuple[Any, Exception | None]] | None = None
+
+
+class _Batch:
+    """Operations that are passed to the thread together, and the callbacks (with their arguments) to run afterwards."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.operations: list[_Operation] = []
+        self.callbacks: dict[Callable[[int], None], int] = {}
+        self.size_bytes = 0
+
+
+class IoQueue:
+    """The queued operations of one log directory. Until `start`, every call runs in the calling thread.
+
+    Args:
+        path: The log directory.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.failure: Exception | None = None  # once set, nothing more is written
+        self.queued_bytes = 0
+        self._loop: Any = None
+        self._loop_thread = 0
+        self._on_failure: Callable[[StorageFailure], None] = lambda failure: None
+        self._call_starts: dict[int, float] = {}  # by thread
+        self._submitted: SimpleQueue[_Batch | None] = SimpleQueue()
+        # Idle files are closed in a second thread, because the first may be waiting for a free descriptor.
+        self._closes: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._condition = threading.Condition(threading.Lock())
+        # Written by the event loop.
+        self._open_batch: _Batch | None = None
+        self._batches: deque[_Batch] = deque()  # whose callbacks have not run
+        self._last_number = 0
+        self._overdue_number = 0  # the loop gave up waiting for this batch, and does not wait for later ones meanwhile
+        self._window_end = 0.0
+        self._remaining_wait_s = 0.0
+        # Written by the queue's thread.
+        self._processed_number = 0
+        self._written_number = 0  # lags while writes are postponed
+        self._postponed: deque[_Operation] = deque()
+        self.postponed_paths: set[str] = set()
+
+    def start(self, loop: EventLoop, on_failure: Callable[[StorageFailure], None]) -> None:
+        """Queue the calling thread's operations from now on.
+
+        Args:
+            loop: The event loop that runs in the calling thread.
+            on_failure: Called on the event loop if a queued operation fails permanently.
+        """
+        self._loop, self._loop_thread, self._on_failure = loop, get_ident(), on_failure
+        threading.Thread(target=self._run, name="disk", daemon=True).start()
+        threading.Thread(target=self._run_closes, name="disk", daemon=True).start()
+
+    def stop(self) -> None:
+        """Let the thread exit after the queued operations."""
+        self._submit()
+        self._submitted.put(None)
+        self._closes.put(None)
+        self._loop_thread = 0
+
+    @property
+    def is_on_loop(self) -> bool:
+        """Whether the calling thread must not block."""
+        return get_ident() == self._loop_thread
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether producers must wait for queued writes."""
+        return self.queued_bytes > MAX_QUEUED_BYTES
+
+    @property
+    def blocked_seconds(self) -> float:
+        """The age of the oldest running file operation in any thread, or 0 if there is none."""
+        starts = self._call_starts.copy()
+        return monotonic() - min(starts.values()) if starts else 0.0
+
+    # --- any thread ---
+
+    def run(self, call: Callable[[], Any], path: str, *, is_read: bool = False) -> Any:
+        """Run an operation after the queued ones.
+
+        Args:
+            call: The operation. Its exceptions propagate while it is awaited.
+            path: The file or directory, for error messages.
+            is_read: Whether the operation changes nothing.
+
+        Returns:
+            The result of the call, or None if the event loop left a change in the queue.
+
+        Raises:
+            DiskBusy: The event loop cannot wait for a read any longer.
+        """
+        if self.is_on_loop:
+            return self._run_with_deadline(call, path, is_read)
+        number = self._last_number
+        if self._processed_number < number:
+            with self._condition:
+                while self._processed_number < number:
+                    self._condition.wait()
+        if not is_read:
+            self._ensure_online()
+        return self.track(call)
+
+    def track(self, call: Callable[[], Any]) -> Any:
+        """Run a call in this thread and include it in `blocked_seconds`.
+
+        Args:
+            call: A blocking operation on the directory.
+
+        Returns:
+            The result of the call.
+        """
+        thread = get_ident()
+        if thread in self._call_starts:
+            return call()
+        self._call_starts[thread] = monotonic()
+        try:
+            return call()
+        finally:
+            del self._call_starts[thread]
+
+    def clean_up(self, close: Callable[[], None], file: QueuedFile | None = None) -> None:
+        """Close a descriptor after the queued operations, even if the directory has failed.
+
+        Args:
+            close: Closes the descriptor.
+            file: The file, if its writes may be postponed.
+        """
+        if not self.is_on_loop:
+            self.run(close, self.path, is_read=True)
+        elif file is not None and file.fd >= 0 and file.last_batch_number <= self._written_number:
+            self._closes.put(close)
+        else:
+            operation = _Operation(close, self.path if file is None else file.path, file)
+            operation.is_cleanup = True
+            self.add(operation)
+
+    def is_idle(self, file: QueuedFile) -> bool:
+        """Return whether `file` has no queued changes, so that the queue's thread does not hold its inode lock."""
+        return file.last_batch_number <= self._processed_number
+
+    def ensure_written(self, path: str) -> None:
+        """Raise DiskFull if the file at `path` has postponed writes."""
+        if path in self.postponed_paths:
+            raise DiskFull(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+
+    def _ensure_online(self) -> None:
+        if self.failure is not None:
+            raise OSError(errno.EIO, f"the log directory has failed: {self.failure}")
+
+    # --- event loop ---
+
+    def notify(self, callback: Callable[[int], None], argument: int = 0) -> None:
+        """Run a callback on the event loop once all operations so far have succeeded.
+
+        Args:
+            callback: If it is already waiting for the same operations, only its argument is replaced.
+            argument: Passed to the callback.
+        """
+        (self._batches[-1] if self._batches else self._get_open_batch()).callbacks[callback] = argument
+
+    def add(self, operation: _Operation) -> None:
+        """Queue an operation without waiting for it."""
+        batch = self._get_open_batch()
+        operation.batch_number = batch.number
+        batch.operations.append(operation)
+        if operation.file is not None:
+            operation.file.last_batch_number = batch.number
+
+    def write(self, file: QueuedFile, data: Buffer, position: int) -> None:
+        """Queue a copy of `data`, merged with the file's previous write if possible."""
+        batch, write = self._get_open_batch(), file.last_write
+        if write is None or write.batch_number != batch.number or write.position + len(write.data) != position:
+            write = file.last_write = _Operation(file.write_oldest, file.path, file)
+            write.position = position
+            file.writes.append(write)
+            self.add(write)
+        write.data += data
+        size = len(data)
+        batch.size_bytes += size
+        self.queued_bytes += size
+        if batch.size_bytes >= MAX_MERGED_BYTES:
+            self._submit()
+
+    def _get_open_batch(self) -> _Batch:
+        batch = self._open_batch
+        if batch is None:
+            self._last_number += 1
+            batch = self._open_batch = _Batch(self._last_number)
+            self._batches.append(batch)
+            self._loop.call_soon(self._submit)
+        return batch
+
+    def _submit(self) -> None:
+        batch, self._open_batch = self._open_batch, None
+        if batch is not None:
+            for operation in batch.operations:
+                if operation.file is not None:
+                    operation.file.last_write = None
+            self._submitted.put(batch)
+
+    def _run_with_deadline(self, call: Callable[[], Any], path: str, is_read: bool) -> Any:
+        started = monotonic()
+        if started >= self._window_end:
+            self._window_end, self._remaining_wait_s = started + WAIT_WINDOW_S, MAX_WAIT_S
+        if not is_read:
+            self._ensure_online()
+        operation = _Operation(call, path)
+        operation.is_read = is_read
+        if self._processed_number >= self._overdue_number:
+            waiter = operation.waiter = SimpleQueue()
+            self.add(operation)
+            self._submit()
+            outcome = self._wait(operation, waiter, max(self._remaining_wait_s, FAST_WAIT_S))
+            if monotonic() - started > FAST_WAIT_S:
+                self._remaining_wait_s -= monotonic() - started
+            if outcome is not None:
+                result, error = outcome
+                if error is not None:
+                    raise error
+                return result
+            self._overdue_number = operation.batch_number
+        elif not is_read:
+            self.add(operation)
+            self._submit()
+        if is_read:
+            raise DiskBusy(errno.EBUSY, "the disk is not responding", path)
+        return None
+
+    def _wait(
+        self, operation: _Operation, waiter: SimpleQueue[tuple[Any, Exception | None]], timeout_s: float
+    ) -> tuple[Any, Exception | None] | None:
+        try:
+            return waiter.get(timeout=timeout_s)
+        except Empty:
+            with self._condition:  # exactly one of the two threads must handle an error
+                operation.waiter = None
+            return None if waiter.empty() else waiter.get()
+
+    def _run_callbacks(self) -> None:
+        while self._batches and self._batches[0].number <= self._written_number:
+            batch = self._batches.popleft()
+            self.queued_bytes -= batch.size_bytes
+            for callback, argument in batch.callbacks.items():
+                callback(argument)
+
+    # --- the queue's thread ---
+
+    def _run(self) -> None:
+        while True:
+            try:
+                batch = self._submitted.get(timeout=RETRY_INTERVAL_S if self._postponed else None)
+            except Empty:
+                batch = _Batch(self._processed_number)
+            if batch is None:
+                return
+            self._process(batch)
+
+    def _run_closes(self) -> None:
+        while (close := self._closes.get()) is not None:
+            try:
+                self.track(close)
+            except OSError as error:
+                self._fail(error, self.path)
+
+    def _process(self, batch: _Batch) -> None:
+        postponed = self._postponed
+        if postponed:
+            self._retry_postponed()
+        for operation in batch.operations:
+            # All later writes are postponed too, so that a log never has data after a gap.
+            must_wait = bool(postponed) and (bool(operation.data) or operation.path in self.postponed_paths)
+            if (must_wait and operation.file is not None) or not self._execute(operation):
+                postponed.append(operation)
+                self.postponed_paths.add(operation.path)
+        batch.operations.clear()
+        with self._condition:
+            self._processed_number = batch.number
+            self._condition.notify_all()
+        if not postponed and self.failure is None:
+            self._written_number = batch.number
+            self._call_on_loop(self._run_callbacks)
+
+    def _retry_postponed(self) -> None:
+        postponed = self._postponed
+        while postponed and self._execute(postponed[0]):
+            postponed.popleft()
+        self.postponed_paths = {operation.path for operation in postponed}
+        for file in {operation.file for operation in postponed}:
+            if file is not None:
+                file.free_if_deleted()
+
+    def _execute(self, operation: _Operation) -> bool:
+        """Run an operation. Return False if it must be postponed."""
+        thread = get_ident()
+        self._call_starts[thread] = monotonic()
+        error = self._attempt(operation)
+        while operation.file is None and isinstance(error, DiskFull):
+            sleep(RETRY_INTERVAL_S)
+            error = self._attempt(operation)
+        del self._call_starts[thread]
+        if isinstance(error, DiskFull) and not operation.is_cleanup:
+            return False
+        if error is not None:
+            self._fail(error, operation.path)
+        return True
+
+    def _fail(self, error: Exception, path: str) -> None:
+        if self.failure is None:
+            self.failure = error
+            self._call_on_loop(partial(self._on_failure, StorageFailure(f"cannot write {path}: {error}", path)))
+
+    def _attempt(self, operation: _Operation) -> Exception | None:
+        """Run an operation, and return its error if the queue has to handle it."""
+        result: Any = None
+        error: Exception | None = None
+        try:
+            if not operation.is_cleanup and not operation.is_read:
+                self._ensure_online()
+            result = operation.call()
+        except Exception as failure:
+            error = failure
+        if operation.file is None:
+            with self._condition:
+                if operation.waiter is not None:
+                    operation.waiter.put((result, error))
+                    return None
+        return None if operation.is_read else error
+
+    def _call_on_loop(self, callback: Callable[[], object]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:  # the loop is closed
+            return
+
+
+class QueuedFile:
+    """A `File` or `DirectFile` whose operations go through an IoQueue.
+
+    Args:
+        queue: The queue of the file's log directory.
+        path: Path of the file. Call `attach` once it is open.
+        pinned_files: Counts the file while only pins keep it open.
+    """
+
+    def __init__(self, queue: IoQueue, path: str, pinned_files: ResourceLimit) -> None:
+        self._pinned_files = pinned_files
+        self.queue = queue
+        self.path = path
+        self.fd = -1  # until the file is open
+        self.block_bytes = 1
+        self.writes: deque[_Operation] = deque()  # not yet written, oldest first
+        self.last_write: _Operation | None = None  # while later writes can be merged into it
+        self.last_batch_number = 0  # of the last queued change
+        self._file: File | None = None
+        self._pin_count = 0
+        self._is_close_requested = False
+        self._is_deleted = False
+
+    def attach(self, file: File) -> None:
+        """Set the underlying file."""
+        self._file, self.fd = file, file.fd
+
+    def _get_file(self) -> File:
+        if self._file is None:
+            raise OSError(errno.EIO, "the file could not be opened", self.path)
+        return self._file
+
+    def read_at(self, size: int, position: int) -> bytes:
+        """Read a byte range, including queued writes."""
+        end = position + size
+        # Copy first, because a write leaves the deque when it is in the file.
+        writes = [write for write in self.writes.copy() if write.position < end] if self.writes else []
+        if not writes:
+            return self._read_file(size, position)
+        cursor = writes[0].position
+        data = self._read_file(cursor - position, position) if position < cursor else b""
+        for write in writes:
+            if write.position != cursor:
+                break
+            data += write.data[max(position - cursor, 0) : end - cursor]
+            cursor += len(write.data)
+        else:
+            if len(data) == size:
+                return data
+        return self._read_in_order(size, position)
+
+    def _read_file(self, size: int, position: int) -> bytes:
+        data = read_resident(self.fd, position, size) if self.queue.is_on_loop else None
+        return self._read_in_order(size, position) if data is None else bytes(data)
+
+    def _read_in_order(self, size: int, position: int) -> bytes:
+        data: bytes = self.queue.run(lambda: self._get_file().read_at(size, position), self.path, is_read=True)
+        if len(data) < size:
+            self.queue.ensure_written(self.path)
+        return data
+
+    def read_into(self, buffer: memoryview, position: int) -> int:
+        """Read into `buffer` and return the byte count."""
+        if not self.queue.is_on_loop and not self.writes:
+            count: int = self.queue.run(lambda: self._get_file().read_into(buffer, position), self.path, is_read=True)
+            return count
+        data = self.read_at(len(buffer), position)  # an abandoned read must not modify the buffer later
+        buffer[: len(data)] = data
+        return len(data)
+
+    def write_at(self, data: Buffer, position: int) -> None:
+        """Write all of `data` at `position`."""
+        if self.queue.is_on_loop:
+            self.queue.write(self, data, position)
+        else:
+            self._write_now(data, position)
+
+    def _write_now(self, data: Buffer, position: int) -> None:
+        self._change(lambda file: file.write_at(data, position))
+
+    def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
+        """Write all `buffers` consecutively."""
+        if self.queue.is_on_loop:
+            self.queue.write(self, b"".join(buffers), position)
+        else:
+            self._change(lambda file: file.writev_at(buffers, position))
+
+    def write_oldest(self) -> None:
+        """Perform the oldest queued write, in the queue's thread."""
+        write = self.writes[0]
+        if not self._is_deleted:
+            self._get_file().write_at(write.data, write.position)
+        self.writes.popleft()
+
+    def free_if_deleted(self) -> None:
+        """Free the space of a deleted file that only its postponed writes keep open."""
+        with suppress(OSError):
+            if self._is_close_requested and not self._pin_count and not os.fstat(self.fd).st_nlink:
+                self._is_deleted = True
+                self._get_file().truncate(0)
+
+    def truncate(self, size: int) -> None:
+        """Set the file size."""
+        self._change(lambda file: file.truncate(size))
+
+    def reserve(self, size: int) -> None:
+        """Allocate disk blocks. The event loop does not learn of a failure."""
+        if self.queue.is_on_loop:
+            self._change(partial(_try_reserve, size))
+        else:
+            self._change(lambda file: file.reserve(size))
+
+    def size(self) -> int:
+        """Return the file size in bytes."""
+        size: int = self.queue.run(lambda: self._get_file().size(), self.path, is_read=True)
+        return size
+
+    def sync(self) -> None:
+        """Make the file durable. On the event loop, this only precedes all later operations."""
+        self._change(lambda file: file.sync())
+
+    def _change(self, call: Callable[[File], None]) -> None:
+        if self.queue.is_on_loop:
+            self.last_write = None
+            self.queue.add(_Operation(lambda: call(self._get_file()), self.path, self))
+        else:
+            self.queue.run(partial(self._change_now, call), self.path)
+
+    def _change_now(self, call: Callable[[File], None]) -> None:
+        self.queue.ensure_written(self.path)
+        call(self._get_file())
+
+    def pin(self) -> None:
+        """Keep the descriptor open until a matching `unpin`."""
+        self._pin_count += 1
+
+    def unpin(self) -> None:
+        """Release one pin. Releasing the last pin performs a deferred close."""
+        self._pin_count -= 1
+        if self._is_close_requested and not self._pin_count:
+            self._pinned_files.used -= 1
+            self.queue.clean_up(self._close_now, self)
+
+    def close(self) -> None:
+        """Close the file after its queued operations and its last pin."""
+        if self._is_close_requested:
+            return
+        self._is_close_requested = True
+        if self._pin_count:
+            self._pinned_files.used += 1
+        else:
+            self.queue.clean_up(self._close_now, self)
+
+    def _close_now(self) -> None:
+        self.fd = -1
+        if self._file is not None:
+            self._file.close()
+
+
+def _try_reserve(size: int, file: File) -> None:
+    with suppress(OSError):
+        file.reserve(size)

@@ -1,0 +1,23 @@
+"""Tests that a frozen file system stalls only its own partitions."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, DiskFaultHarness
+from tests.support.mounts import MIB
+
+
+@pytest.mark.parametrize("preallocate", ["false", "true"])
+def test_frozen_disk_does_not_affect_other_directory(harness: DiskFaultHarness, preallocate: str) -> None:
+    properties = {"odradek.log.dir.stall.timeout.ms": "1000"}
+    writers = harness.start_filled(properties, count=17, segment_bytes=str(MIB), preallocate=preallocate)
+    harness.disk.freeze()
+    try:
+        assert [writer.send(harness.client) for writer in writers] == [KAFKA_STORAGE_ERROR] * 2  # the first one rolls
+        assert str(harness.bad) in harness.broker.http_get("/healthz")
+        for writer in harness.writers_in(harness.good):
+            writer.check_with_retry(harness.client)
+    finally:
+        harness.disk.thaw()
+    harness.assert_recovers()

@@ -1,0 +1,174 @@
+"""Tests that a hung or full disk affects only its own partitions and recovers without a restart.
+
+The faults are injected into system calls. `disk_faults/` has the same faults on a real file system.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.crash.disk_faults.harness import HIGH_WATERMARKS, KAFKA_STORAGE_ERROR, TOPIC, DiskFaultHarness
+from tests.support import batches, log_dirs, offsets
+from tests.support.admin import set_configs
+from tests.support.broker import is_reference_run
+from tests.support.injected_disk import InjectedDisk
+from tests.support.mounts import MIB
+from tests.support.raw_client import RawClient, connections, eventually
+from tests.support.transactional_producer import RawProducer
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
+
+STALL_TIMEOUT = "odradek.log.dir.stall.timeout.ms"
+BUSY_BACKGROUND = {
+    "log.initial.task.delay.ms": "0",
+    "log.retention.ms": "-1",
+    "log.retention.check.interval.ms": "100",
+    "log.segment.delete.delay.ms": "0",
+    "log.flush.offset.checkpoint.interval.ms": "100",
+    "replica.high.watermark.checkpoint.interval.ms": "100",
+}
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> Iterator[DiskFaultHarness]:
+    disk = InjectedDisk(tmp_path / "disk")
+    harness = DiskFaultHarness(tmp_path, disk)
+    disk.attach(harness.broker)
+    try:
+        yield harness
+        harness.check_log()
+    finally:
+        disk.thaw()
+        harness.close()
+
+
+def delete_records(client: RawClient, partition: int, offset: int) -> int:
+    topics = [{"name": TOPIC, "partitions": [{"partition_index": partition, "offset": offset}]}]
+    return client.request("delete_records", 2, topics=topics, timeout_ms=10_000).topics[0].partitions[0].error_code
+
+
+def test_hung_disk_stalls_only_its_own_partitions(harness: DiskFaultHarness) -> None:
+    stalled = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "1000"}, count=17, segment_bytes=str(MIB))
+    client, healthy = harness.client, harness.writers_in(harness.good)[0]
+    log_dirs.create_in(client, "doomed", harness.bad, harness.good)
+    log_dirs.create_in(client, "expiring", harness.bad, harness.good)
+    for partition in range(2):
+        client.append("expiring", batches.from_values("v"), partition)
+    harness.disk.freeze()
+
+    # These reach the disk before the stall is detected: a read, a rename, a roll and a log creation.
+    client.delete_topic("doomed")
+    with ThreadPoolExecutor() as pool, connections((harness.broker.host, harness.broker.port), 2) as others:
+        fetched = pool.submit(others[1].fetch, TOPIC, 3, stalled[0].partition)
+        result = pool.submit(stalled[0].send, others[0])
+        set_configs(client, "expiring", retention_ms="1")
+        client.create_topic("new", 2)
+        assert result.result() == KAFKA_STORAGE_ERROR
+        assert (fetched.result().error_code, fetched.result().records) == (0, b"")
+    assert len(list(harness.good.glob("new-?"))) == 2
+
+    assert stalled[1].send(client) == KAFKA_STORAGE_ERROR
+    assert client.end_offset(TOPIC, stalled[0].partition) == 17
+    assert client.list_offset(TOPIC, 1, stalled[0].partition).error_code == KAFKA_STORAGE_ERROR
+    assert [entry.error_code for entry in harness.describe_log_dirs()] == [0, KAFKA_STORAGE_ERROR]
+    assert [delete_records(client, writer.partition, 0) for writer in (healthy, stalled[0])] == [0, KAFKA_STORAGE_ERROR]
+    assert log_dirs.move(client, harness.bad, TOPIC, healthy.partition) == KAFKA_STORAGE_ERROR
+    assert harness.metric("odradek_log_dir_stalled") == 1
+    for page in ("/healthz", "/"):
+        assert f"{harness.bad} is not responding" in harness.broker.http_get(page)
+    healthy.check_with_retry(client)
+    eventually(lambda: f"{TOPIC} {healthy.partition} 18" in (harness.good / HIGH_WATERMARKS).read_text())
+    eventually(lambda: client.start_offset("expiring", 1) == 1 and not list(harness.good.glob("doomed*")))
+
+    harness.disk.thaw()
+    eventually(lambda: not [*harness.bad.glob("doomed*"), *harness.bad.glob("new-*")])
+    harness.assert_recovers()
+
+
+def test_producers_to_hung_disk_leave_request_memory_for_others(harness: DiskFaultHarness) -> None:
+    harness.start({STALL_TIMEOUT: "600000", "queued.max.request.bytes": str(8 * MIB)})
+    partition = harness.writers_in(harness.bad)[0].partition
+    batch = batches.from_values(bytes(1_000_000))
+    harness.disk.freeze()
+    with connections((harness.broker.host, harness.broker.port), 30) as clients, ThreadPoolExecutor(30) as pool:
+        results = [pool.submit(client.produce, TOPIC, batch, partition) for client in clients]
+        eventually(lambda: sum(result.done() for result in results) >= 19)  # 9 are queued for the disk, and 2 wait
+        assert {result.result().error_code for result in results if result.done()} == {KAFKA_STORAGE_ERROR}
+        harness.writers_in(harness.good)[0].send_many(harness.client, 3, size=1_000_000)
+        assert harness.client.end_offset(TOPIC, partition) == 0
+        harness.disk.thaw()
+        acknowledged = sum(result.result().error_code == 0 for result in results)
+    assert harness.client.end_offset(TOPIC, partition) == acknowledged > 0
+
+
+@pytest.mark.parametrize("background", [{}, BUSY_BACKGROUND], ids=["idle", "busy"])
+def test_shutdown_with_hung_disk_closes_other_directories(
+    harness: DiskFaultHarness, background: dict[str, str]
+) -> None:
+    writers = harness.start_filled({**background, STALL_TIMEOUT: "1000"}, count=1)
+    harness.disk.freeze()
+    if background:
+        assert writers[0].send(harness.client) == KAFKA_STORAGE_ERROR
+    harness.repair_and_restart(harness.disk.thaw)
+
+
+@pytest.mark.parametrize("has_metadata", [False, True])
+def test_write_error_on_full_disk_is_recoverable(harness: DiskFaultHarness, has_metadata: bool) -> None:
+    properties = {**BUSY_BACKGROUND, "metadata.log.dir": str(harness.bad if has_metadata else harness.good)}
+    writers = harness.start_filled(properties, count=17, segment_bytes=str(MIB))
+    harness.disk.fill()
+    harness.assert_bad_dir_full(writers)
+    harness.disk.free()
+    harness.assert_recovers()
+
+
+@pytest.mark.parametrize(("fault", "repair"), [("freeze", "thaw"), ("fill", "free")])
+def test_transaction_marker_waits_only_on_faulty_disk(harness: DiskFaultHarness, fault: str, repair: str) -> None:
+    harness.start({STALL_TIMEOUT: "1000", "transaction.state.log.num.partitions": "1"})
+    client = harness.client
+    log_dirs.move(client, harness.good, "__transaction_state")
+    log_dirs.create_in(client, "txn", harness.bad, harness.good)
+    producer = RawProducer(client, "id").init()
+    producer.add_partitions("txn", 0, 1)
+    for partition in range(2):
+        producer.send("txn", "v", partition=partition)
+    getattr(harness.disk, fault)()
+    producer.end(commit=False)
+    eventually(lambda: client.end_offset("txn", 1) == 2)
+    assert client.end_offset("txn", 0) == 1
+    getattr(harness.disk, repair)()
+    assert len(eventually(lambda: client.fetch("txn", 0, isolation_level=1).aborted_transactions)) == 1
+    harness.assert_recovers()
+
+
+def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> None:
+    writer = harness.start_filled(BUSY_BACKGROUND, count=20, segment_bytes=str(MIB))[0]
+    harness.disk.fill()
+    assert writer.send(harness.client) == KAFKA_STORAGE_ERROR
+    set_configs(harness.client, TOPIC, retention_bytes="1")
+    eventually(lambda: not list(harness.bad.glob(f"{TOPIC}-?/{0:020}.log*")))
+    log_dirs.move(harness.client, harness.bad, "new")
+    topic = {"name": "new", "num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": []}
+    assert harness.client.request("create_topics", 7, topics=[topic], timeout_ms=10_000).topics[0].error_code == 0
+    assert harness.client.produce("new", batches.from_values("v")).error_code == KAFKA_STORAGE_ERROR
+    harness.disk.free()
+    eventually(lambda: harness.client.produce("new", batches.from_values("v")).error_code == 0)
+
+
+def test_produce_is_rejected_below_free_space_reserve(harness: DiskFaultHarness) -> None:
+    harness.start({"odradek.log.dir.min.free.bytes": str(1 << 60), "offsets.topic.num.partitions": "2"})
+    eventually(lambda: harness.metric("odradek_log_dir_full") == 2)
+    assert {writer.send(harness.client) for writer in harness.writers.values()} == {KAFKA_STORAGE_ERROR}
+    offsets.commit(harness.client, "group", TOPIC, 0)
+    harness.client.delete_topic(TOPIC)
+
+
+def test_fsync_without_space_takes_directory_offline(harness: DiskFaultHarness) -> None:
+    writers = harness.start_filled(count=1, flush_messages="1")
+    harness.disk.fail_syncs()
+    harness.assert_write_takes_dir_offline(writers, "No space left on device")

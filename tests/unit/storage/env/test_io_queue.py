@@ -1,0 +1,110 @@
+"""Tests of queued file operations and of writes that find the disk full."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import random
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from odradek.storage.env import posix
+from odradek.storage.env.disk import Disk
+from odradek.storage.env.disk_fs import DiskFileSystem
+from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
+from odradek.storage.limits import ResourceLimit
+from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex, encode_aborted_txns
+
+
+class Harness:
+    def __init__(self, path: Path) -> None:
+        disk = Disk(str(path), is_isolated=True)
+        self.fs = DiskFileSystem(posix.PosixFileSystem(), [disk], ResourceLimit())
+        self.queue = disk.queue
+        self.failures: asyncio.Queue[StorageFailure] = asyncio.Queue()
+        self.gate = threading.Event()
+        self.queue.start(asyncio.get_running_loop(), self.failures.put_nowait)
+
+    def hang(self) -> None:
+        self.queue.run(self.gate.wait, "")
+
+    def written(self) -> asyncio.Future[int]:
+        future = asyncio.get_running_loop().create_future()
+        self.queue.notify(future.set_result)
+        return future
+
+
+@pytest.fixture
+async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
+    harness = Harness(tmp_path)
+    yield harness
+    harness.gate.set()
+    harness.queue.stop()
+
+
+def write_to_full_disk(*args: Any) -> int:
+    raise OSError(errno.ENOSPC, "full")
+
+
+async def test_changes_to_hung_disk_are_readable_and_applied_in_order(harness: Harness, tmp_path: Path) -> None:
+    rng, expected = random.Random(1), b""
+    harness.hang()
+    file = harness.fs.open(f"{tmp_path}/a", create=True)
+    for _ in range(50):
+        data = rng.randbytes(rng.randrange(1, 40_000))
+        file.write_at(data, len(expected))
+        expected += data
+        start, end = sorted(rng.sample(range(len(expected)), 2))
+        assert file.read_at(end - start, start) == expected[start:end]
+    file.close()
+    harness.fs.rename(f"{tmp_path}/a", f"{tmp_path}/b")
+    with pytest.raises(DiskBusy):
+        harness.fs.exists(f"{tmp_path}/b")
+    content = asyncio.get_running_loop().run_in_executor(None, harness.fs.read_file, f"{tmp_path}/b")
+    harness.gate.set()
+    assert await content == expected
+
+
+async def test_nothing_is_written_or_acknowledged_after_a_failure(harness: Harness, tmp_path: Path) -> None:
+    harness.hang()
+    harness.fs.rename(f"{tmp_path}/missing", f"{tmp_path}/a")
+    harness.fs.write_file(f"{tmp_path}/b", b"data")
+    written = harness.written()
+    harness.gate.set()
+    assert not (await harness.failures.get()).is_transient
+    assert await asyncio.to_thread(harness.fs.list_dir, str(tmp_path)) == []
+    assert not written.done()
+
+
+async def test_postponed_write_prevents_sync_until_its_file_is_deleted(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(posix, "pwrite", write_to_full_disk)
+    file = harness.fs.open(f"{tmp_path}/a", create=True)
+    file.write_at(b"data", 0)
+    written = harness.written()
+    with pytest.raises(DiskFull):
+        await asyncio.to_thread(file.sync)
+    assert not written.done()
+    file.close()
+    harness.fs.unlink(f"{tmp_path}/a")
+    await written
+
+
+def test_aborted_transaction_is_reported_while_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fs = DiskFileSystem(posix.PosixFileSystem(), [Disk(str(tmp_path))], ResourceLimit())
+    index = TransactionIndex(fs, f"{tmp_path}/index", 0)
+    transactions = [AbortedTxn(1, 0, 1, 2), AbortedTxn(1, 2, 3, 4)]
+    index.append(transactions[0])
+    with monkeypatch.context() as patch:
+        patch.setattr(posix, "pwrite", write_to_full_disk)
+        index.append(transactions[1])
+        assert index.entries() == transactions
+        with pytest.raises(DiskFull):
+            index.prepare_flush()
+    index.prepare_flush()
+    assert (tmp_path / "index").read_bytes() == encode_aborted_txns(transactions)
