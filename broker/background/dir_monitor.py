@@ -265,6 +265,7 @@ class DiskStallMonitor:
         self._timeout_s = timeout_ms / 1000
         self._blocked_dirs: set[LogDir] = set()
         self._timer: asyncio.TimerHandle | None = None
+        self.while_blocked: Callable[[], None] = lambda: None  # called by every check that finds a blocked disk
         self.is_stopping = False  # a stalled directory then goes offline, so that the others can close cleanly
 
     def start(self) -> None:
@@ -299,6 +300,8 @@ class DiskStallMonitor:
                 for partition in self._partitions:
                     if partition.log.disk is disk:
                         partition.on_disk_state_changed()
+            if disk.is_blocked:
+                self.while_blocked()
             if self.is_stopping and disk.is_blocked:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
                 self._executors.abandon(log_dir.path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from odradek.broker.runtime.descriptors import retry_transient
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.integrity import SegmentCheck
 
@@ -28,4 +29,4 @@ async def run_check(check: SegmentCheck, run_step: Callable[[Callable[[], bool]]
         if check.is_valid():
             raise
     else:
-        check.apply()
+        await retry_transient(check.apply)

@@ -328,6 +328,7 @@ class Broker:
     async def _start_coordinators(self) -> None:
         self._coordinators = CoordinatorComponents(runtime=self._runtime, partitions=self._storage.partitions)
         self._coordinators.start()
+        self._storage.stall_monitor.while_blocked = self._coordinators.reject_blocked_requests
 
     async def _stop_coordinators(self) -> None:
         if self._coordinators is not None:

@@ -40,6 +40,7 @@ class CoordinatorComponents:
     def __init__(self, *, runtime: RuntimeComponents, partitions: PartitionManager) -> None:
         controller = runtime.controller
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
+        self._partitions = partitions
         self._controller = controller
         self.marker_writer = MarkerWriter(partitions)
         internal_topics = InternalTopicCreator(
@@ -125,6 +126,15 @@ class CoordinatorComponents:
         """
         self.groups.on_metadata_update(delta, image)
         self.transactions.on_metadata_update(delta, image)
+
+    def reject_blocked_requests(self) -> None:
+        """Fail the coordinator requests that wait for a stalled or completely full disk."""
+        self.groups.reject_blocked_requests(self._is_blocked)
+        self.transactions.reject_blocked_requests(self._is_blocked)
+
+    def _is_blocked(self, topic: str, index: int) -> bool:
+        partition = self._partitions.find((topic, index))
+        return partition is not None and partition.log.disk.is_blocked
 
     def close(self) -> None:
         """Shut down both coordinators and fail their pending requests."""

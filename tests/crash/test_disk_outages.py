@@ -23,6 +23,7 @@ from tests.support.transactional_producer import RawProducer
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
 
+COORDINATOR_NOT_AVAILABLE = 15
 STALL_TIMEOUT = "odradek.log.dir.stall.timeout.ms"
 BUSY_BACKGROUND = {
     "log.initial.task.delay.ms": "0",
@@ -144,6 +145,30 @@ def test_transaction_marker_waits_only_on_faulty_disk(harness: DiskFaultHarness,
     getattr(harness.disk, repair)()
     assert len(eventually(lambda: client.fetch("txn", 0, isolation_level=1).aborted_transactions)) == 1
     harness.assert_recovers()
+
+
+def test_offset_commits_do_not_queue_behind_hung_disk(harness: DiskFaultHarness) -> None:
+    harness.start({STALL_TIMEOUT: "1000", "offsets.topic.num.partitions": "1"})
+    log_dirs.move(harness.client, harness.bad, "__consumer_offsets")
+    offsets.commit(harness.client, "group", TOPIC, 1)
+    topics = [{"name": TOPIC, "partitions": [{"partition_index": 0, "committed_offset": 2, "committed_metadata": ""}]}]
+
+    def commit(client: RawClient) -> int:
+        member = {"generation_id_or_member_epoch": -1, "member_id": ""}
+        return (
+            client.request("offset_commit", 5, group_id="group", topics=topics, **member)
+            .topics[0]
+            .partitions[0]
+            .error_code
+        )
+
+    harness.disk.freeze()
+    with connections((harness.broker.host, harness.broker.port), 2) as clients, ThreadPoolExecutor() as pool:
+        results = [pool.submit(commit, client) for client in clients]
+        eventually(lambda: any(result.done() for result in results))
+        harness.disk.thaw()
+        assert sorted(result.result() for result in results) == [0, COORDINATOR_NOT_AVAILABLE]
+    assert offsets.fetch_committed(harness.client, "group", TOPIC)[0] == 2
 
 
 def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> None:

@@ -143,6 +143,14 @@ class Coordinator(ABC, Generic[S]):
         """Return the partitions of the internal topic that could not be loaded."""
         return self._runtime.failed_partitions()
 
+    def reject_blocked_requests(self, is_blocked: Callable[[str, int], bool]) -> None:
+        """Fail the requests that would otherwise accumulate while a disk accepts no writes.
+
+        Args:
+            is_blocked: Returns whether a topic partition is on such a disk.
+        """
+        self._runtime.reject_queued(lambda partition: is_blocked(self.TOPIC, partition))
+
     def count_partitions(self) -> Counter[str]:
         """Return the number of partitions in each `CoordinatorState`, keyed by the state's string value."""
         return self._runtime.count_by_state()

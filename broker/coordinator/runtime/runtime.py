@@ -106,6 +106,7 @@ class CoordinatorOperation(Generic[S]):
         "command",
         "enqueued_at_ms",
         "error",
+        "is_awaited",
         "is_batchable",
         "is_done",
         "marker",
@@ -122,6 +123,7 @@ class CoordinatorOperation(Generic[S]):
         marker: TransactionMarker | None = None,
     ) -> None:
         self.command = command
+        self.is_awaited = True  # False if no caller would retry it
         self.is_batchable = is_batchable
         self.transaction = transaction
         self.marker = marker
@@ -579,6 +581,17 @@ class CoordinatorRuntime(Generic[S]):
         """Return the partitions in the FAILED state."""
         return [context.partition for context in self._contexts.values() if context.state is CoordinatorState.FAILED]
 
+    def reject_queued(self, is_blocked: Callable[[int], bool]) -> None:
+        """Fail the requests that are queued behind a write to a blocked partition, as if their own write had failed."""
+        for context in self._contexts.values():
+            if context.queue and context.is_writing and is_blocked(context.partition):
+                for _ in range(len(context.queue)):
+                    operation = context.queue.popleft()
+                    if operation.is_awaited and operation.result is None and operation.marker is None:
+                        operation.fail(WriteFailed(ErrorCode.COORDINATOR_NOT_AVAILABLE))
+                    else:
+                        context.queue.append(operation)
+
     def count_by_state(self) -> Counter[str]:
         """Count the partitions in each state, for metrics."""
         return Counter(context.state.value for context in self._contexts.values())
@@ -712,6 +725,8 @@ class CoordinatorRuntime(Generic[S]):
             logger.exception("coordinator command failed coordinator=%s partition=%d", self._name, partition)
             return
         if isinstance(result, asyncio.Future):
+            if context.queue and context.queue[-1].command is command:
+                context.queue[-1].is_awaited = False
             result.add_done_callback(self._log_if_failed)
 
     def submit_when_loaded(self, partition: int, command: Callable[[S], CoordinatorResult[None]]) -> None:
