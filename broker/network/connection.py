@@ -23,7 +23,8 @@ import logging
 import mmap
 import socket
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
+from dataclasses import fields
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
@@ -59,6 +60,7 @@ MAX_UNSENT_BYTES: Final = 1024 * 1024
 _MAX_POLLED_WHILE_QUEUED: Final = 4
 """While the run queue is this short, ignoring a readable socket is cheaper than unregistering it."""
 _API_KEY_BYTES: Final = 2
+_get_context_fields: Final = attrgetter(*[field.name for field in fields(RequestContext)])
 _EMPTY: Final = memoryview(b"")
 
 
@@ -450,7 +452,8 @@ class Connection:
             return
         context = self.context
         if self.pending:
-            context = self.context = replace(context)  # an earlier request still needs its header fields
+            # An earlier request still needs its header fields. `dataclasses.replace` is several times slower.
+            context = self.context = RequestContext(*_get_context_fields(context))
         context.owns_frame = self._large_buffer is not None
         context.time_slice_end_ns = time_slice_end_ns
         try:

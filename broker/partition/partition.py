@@ -361,7 +361,8 @@ class Partition:
     def _after_append(self, base_offset: int, end_offset: int) -> None:
         log = self.log
         self.durability.on_append(base_offset, end_offset)
-        self.maybe_increment_high_watermark()
+        if log.disk.queue is None:  # otherwise the append has not been written yet
+            self.maybe_increment_high_watermark()
         if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
             self._delivery_scheduler.reschedule(self)
 

@@ -72,6 +72,7 @@ def measure(broker: BrokerProcess, topic: str, partitions: int, size: int, count
         {"bootstrap.servers": broker.bootstrap, "queue.buffering.max.messages": count, "log_level": 4, **config}
     )
     value = os.urandom(size)
+    producer.list_topics(topic)
     producer.produce(topic, value)
     producer.flush()
     started = time.perf_counter()
