@@ -12,6 +12,7 @@ from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import DirectFile, DirLock, File, FileSystem
 from odradek.storage.env.io_queue import QueuedFile
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
+from odradek.storage.errors import DiskFull
 from odradek.storage.limits import ResourceLimit
 
 P = ParamSpec("P")
@@ -96,6 +97,21 @@ class DiskFileSystem:
         file.block_bytes = direct_file.block_bytes
         return file
 
+    def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
+        """Create or replace the content of `path`."""
+        disk = self.disk_for(path)
+        if sync or disk.queue is None or not disk.queue.is_on_loop:
+            self._write_file(path, data, sync=sync)
+        else:
+            disk.queue.run(partial(self._write_unless_full, disk, path, data), path)
+
+    def _write_unless_full(self, disk: Disk, path: str, data: bytes) -> None:
+        """Omit a file that need not survive a crash, because waiting for space would block reads and deletions."""
+        try:
+            disk.run_with_emergency_space(partial(self.posix.write_file, path, data, sync=False), path)
+        except DiskFull:
+            self.posix.unlink(path)
+
     def lock(self, path: str) -> DirLock:
         """Lock a log directory, whose emergency space may be used from then on."""
         lock = self.posix.lock(path)
@@ -119,7 +135,7 @@ class DiskFileSystem:
     set_mtime_ms = _route(PosixFileSystem.set_mtime_ms)
     sync_dir = _route(PosixFileSystem.sync_dir)
     unlink = _route(PosixFileSystem.unlink)
-    write_file = _route(PosixFileSystem.write_file)
+    _write_file = _route(PosixFileSystem.write_file)
 
 
 def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:

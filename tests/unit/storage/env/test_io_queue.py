@@ -46,7 +46,7 @@ async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
     harness.queue.stop()
 
 
-def write_to_full_disk(*args: Any) -> int:
+def write_to_full_disk(*args: Any, **kwargs: Any) -> int:
     raise OSError(errno.ENOSPC, "full")
 
 
@@ -93,6 +93,16 @@ async def test_postponed_write_prevents_sync_until_its_file_is_deleted(
     file.close()
     harness.fs.unlink(f"{tmp_path}/a")
     await written
+
+
+async def test_queued_snapshot_does_not_wait_for_space(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(posix.PosixFileSystem, "write_file", write_to_full_disk)
+    harness.hang()
+    harness.fs.write_file(f"{tmp_path}/0.snapshot", b"data", sync=False)
+    harness.gate.set()
+    await harness.written()
 
 
 def test_aborted_transaction_is_reported_while_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
