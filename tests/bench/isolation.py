@@ -124,6 +124,7 @@ SCENARIOS = [
     Scenario("idle", idle),
     *(Scenario(f"api-{key.name.lower()}", partial(isolation_requests.largest_requests, key)) for key in REQUESTS),
     Scenario("amplification", isolation_requests.amplification),
+    Scenario("concurrent-requests", isolation_requests.concurrent_requests),
     Scenario("real-partitions", isolation_requests.real_partitions),
     Scenario("many-topics", isolation_requests.many_topics),
     *(

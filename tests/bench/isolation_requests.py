@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from odradek.protocol.api_keys import ApiKey
@@ -95,7 +96,7 @@ def amplification(run: Run) -> None:
     send(run, "6 topics of 10^6 partitions", fetch, 4)
     request = build_request(REQUESTS[ApiKey.DESCRIBE_CONFIGS], {("resources",): 10**5}, lambda _: "1", resource_type=4)
     send(run, "the broker 10^5 times", request, 4)
-    for count in (MAX_ELEMENTS, 10**6):
+    for count in (50_000, MAX_ELEMENTS, 10**6):
         subscription = struct.pack(">hi", 0, count) + b"".join(b"\0\6%06d" % i for i in range(count)) + bytes(4)
         request = build_request(
             REQUESTS[ApiKey.JOIN_GROUP],
@@ -107,6 +108,18 @@ def amplification(run: Run) -> None:
         )
         send(run, f"subscription to {count} topics", request, 3)
         send(run, f"{count} topics", join_heartbeat(count), 1)
+
+
+def concurrent_requests(run: Run) -> None:
+    counts = counts_along(("topic_partitions", "partitions"), MAX_ELEMENTS)
+    frame = to_frame(build_request(REQUESTS[ApiKey.ELECT_LEADERS], counts, str), 2)
+
+    def send_one(_: int) -> bool:
+        with run.connect() as client:
+            return exchange(client, frame) is not None
+
+    with run.measure("10 connections each send the largest ELECT_LEADERS"), ThreadPoolExecutor(10) as pool:
+        assert all(pool.map(send_one, range(10)))
 
 
 def join_heartbeat(topic_count: int) -> Any:

@@ -376,7 +376,8 @@ class ConsumerGroup:
 
 
 def _adjust_counts(counter: Counter[str], names: Iterable[str], delta: int) -> None:
-    for name in names:
-        counter[name] += delta
-        if not counter[name]:
-            del counter[name]
+    for name in names:  # Counter's __missing__ and __delitem__ are too slow for large subscriptions
+        if count := counter.get(name, 0) + delta:
+            counter[name] = count
+        else:
+            counter.pop(name)

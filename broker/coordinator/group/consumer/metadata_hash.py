@@ -109,8 +109,11 @@ def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:
         _encode_string(topic.name),
         _INT.pack(len(topic.partitions)),
     ]
+    has_racks = any(rack is not None for rack in racks.values())
     for partition_id, partition in enumerate(topic.partitions):
         parts.append(_INT.pack(partition_id))
+        if not has_racks:
+            continue
         partition_racks = sorted(
             (rack for broker_id in partition.replicas if (rack := racks.get(broker_id)) is not None), key=_java_sort_key
         )

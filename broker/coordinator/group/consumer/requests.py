@@ -12,6 +12,8 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberAssignment,
 )
 
+MAX_SUBSCRIBED_TOPICS = 50_000
+"""A subscription is applied in one step on the event loop, and stored in one record."""
 JOIN_GROUP_MEMBER_EPOCH = 0
 """Member epoch sent to join a group, or to rejoin after being fenced."""
 
@@ -72,6 +74,8 @@ def validate_heartbeat(
     _ensure_not_blank(request.group_id, "GroupId can't be empty.")
     _ensure_not_blank(request.instance_id, "InstanceId can't be empty.")
     _ensure_not_blank(request.rack_id, "RackId can't be empty.")
+    if len(request.topic_names or ()) > MAX_SUBSCRIBED_TOPICS:
+        raise InvalidRequest(f"SubscribedTopicNames can't have more than {MAX_SUBSCRIBED_TOPICS} topics.")
     if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
         if request.rebalance_timeout_ms is None:
             raise InvalidRequest("RebalanceTimeoutMs must be provided in first request.")
