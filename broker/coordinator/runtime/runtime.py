@@ -432,7 +432,7 @@ class CoordinatorWriter(Generic[S]):
                     exc_info=error if append_error_code is ErrorCode.UNKNOWN_SERVER_ERROR else None,
                 )  # fmt: skip
                 break
-            if len(records) > MAX_CHUNK_RECORDS:
+            if len(records) > MAX_CHUNK_RECORDS or len(batch) > MAX_SHARED_BATCH_BYTES:  # replaying takes long too
                 await asyncio.sleep(0)
             if context.state is not CoordinatorState.ACTIVE:
                 code = ErrorCode.NOT_COORDINATOR
