@@ -12,6 +12,7 @@ from odradek.broker.tools.repair.repairer import LogDirRepairer
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.segment.quarantine import mark_damaged
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.corruption import patch_batch
@@ -79,6 +80,7 @@ def test_gaps_left_by_compaction_abort_no_transaction(images: dict[str, Image], 
         f"{EVENTS}/{9:020}.log": b"",
     }
     root = write_image(tmp_path / "data", image | segments)  # the indexes are missing
+    mark_damaged(PosixFileSystem(), str(root / EVENTS), 0)
     assert repair(root, "--execute")[0] == 0
     assert {name: data for name, data in read_image(root).items() if name.endswith((".log", ".txnindex"))} == segments
 

@@ -38,7 +38,7 @@ from odradek.storage.segment import names
 from odradek.storage.segment.damage import MAX_EPOCH, UNUSED_SPACE, WINDOW_BYTES, DamagedRange, iter_segment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import BatchView, LogFile
-from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged
+from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged, unmark_damaged
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 
 _NO_OPS_PER_BATCH = 1000
@@ -326,7 +326,8 @@ class LogRepair:
                     save_original(fs, path)
                 fs.unlink(path)
         fs.unlink(os.path.join(directory, names.LEADER_EPOCH_CHECKPOINT))
-        # 3. Loading rebuilds them, and clears the broker's record of the damage.
+        unmark_damaged(fs, directory, self._marked_segments)
+        # 3. Loading rebuilds them.
         #    It must regard the whole log as flushed, or it would take a gap left by compaction for a crash.
         config = LogConfig(flush_messages=1)
         PartitionLog.open(

@@ -20,10 +20,10 @@ _LAST_ENTRY_ONLY = "only the last entry is checked after a clean shutdown"
 
 STARTUP_EFFECTS: dict[str, str] = {
     # Batches.
-    "batch-crc": f"{_NOT_CHECKED}, so consumers fail at this batch; log recovery would truncate the log here",
-    "batch-structure": f"{_NOT_CHECKED}, so later data is unreadable; log recovery would truncate the log here",
-    "batch-torn": f"{_NOT_CHECKED}, so new data is appended after the partial batch; log recovery would truncate the "
-    f"log here",
+    **dict.fromkeys(
+        ("batch-crc", "batch-structure", "batch-torn"),
+        "kept, and skipped by reads once detected (in the metadata log, startup fails); run `odradek repair`",
+    ),
     "batch-offsets": f"{_NOT_CHECKED}; consumers see duplicate or missing offsets",
     "batch-epoch": f"{_NOT_CHECKED}; OffsetForLeaderEpoch returns a wrong offset",
     "records": f"{_NOT_CHECKED}; consumers fail at this batch",
