@@ -122,6 +122,9 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_memory_limit_bytes"): constant(1e9),
     series("process_open_fds"): constant(200),
     series("process_max_fds"): constant(20_000),
+    series("odradek_limit_used", 'limit="l"'): constant(1),
+    series("odradek_limit_max", 'limit="l"'): constant(10),
+    series("odradek_limit_hits_total", 'limit="l"'): constant(0),
 }
 
 
