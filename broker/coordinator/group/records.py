@@ -168,7 +168,7 @@ def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
         parsed = decode_versioned(OffsetCommitValue, value)[0]
         offset, leader_epoch, timestamp_ms = parsed.offset, parsed.leader_epoch, parsed.commit_timestamp
         metadata, expiry_ms, topic_id = parsed.metadata, parsed.expire_timestamp, parsed.topic_id
-    fields = (offset, leader_epoch, metadata, timestamp_ms, expiry_ms, topic_id, record_offset)
+    fields = (offset, leader_epoch, metadata, timestamp_ms, expiry_ms, _intern_topic_id(topic_id), record_offset)
     return _new_tuple(CommittedOffset, fields)
 
 
@@ -195,6 +195,7 @@ def _offset_key_prefix(group_id: str, topic: str) -> bytes:
 
 
 _cached_offset_key_prefix = lru_cache(maxsize=8192)(_offset_key_prefix)
+_intern_topic_id = lru_cache(maxsize=8192)(bytes)  # a copy per loaded offset would be a fifth of its memory
 
 
 def _encode_group_key(group_id: str) -> bytes:
