@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from odradek import _platform
 from odradek.storage.env.disk import Disk
@@ -14,9 +14,6 @@ from odradek.storage.env.io_queue import QueuedFile
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
 from odradek.storage.errors import DiskFull
 from odradek.storage.limits import ResourceLimit
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _NO_DISK = Disk("")
 
@@ -35,11 +32,8 @@ def find_disk(fs: FileSystem, path: str) -> Disk:
     return Disk(path) if disk is _NO_DISK else disk
 
 
-def _route(
-    method: Callable[Concatenate[PosixFileSystem, P], T], *, is_read: bool = False, is_essential: bool = False
-) -> Any:
+def _route(name: str, *, is_read: bool = False, is_essential: bool = False) -> Any:
     """Turn a PosixFileSystem method whose first argument is a path into a DiskFileSystem method."""
-    name = method.__name__
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
         disk = self.disk_for(path)
@@ -118,24 +112,24 @@ class DiskFileSystem:
         find_disk(self, path).lock_path = path
         return lock
 
-    drop_cached = _route(PosixFileSystem.drop_cached, is_read=True)
-    exists = _route(PosixFileSystem.exists, is_read=True)
-    file_size = _route(PosixFileSystem.file_size, is_read=True)
-    is_dir = _route(PosixFileSystem.is_dir, is_read=True)
-    list_dir = _route(PosixFileSystem.list_dir, is_read=True)
-    mtime_ms = _route(PosixFileSystem.mtime_ms, is_read=True)
-    open_dir = _route(PosixFileSystem.open_dir, is_read=True)
-    read_file = _route(PosixFileSystem.read_file, is_read=True)
-    realpath = _route(PosixFileSystem.realpath, is_read=True)
-    space = _route(PosixFileSystem.space, is_read=True)
+    drop_cached = _route("drop_cached", is_read=True)
+    exists = _route("exists", is_read=True)
+    file_size = _route("file_size", is_read=True)
+    is_dir = _route("is_dir", is_read=True)
+    list_dir = _route("list_dir", is_read=True)
+    mtime_ms = _route("mtime_ms", is_read=True)
+    open_dir = _route("open_dir", is_read=True)
+    read_file = _route("read_file", is_read=True)
+    realpath = _route("realpath", is_read=True)
+    space = _route("space", is_read=True)
 
-    make_dirs = _route(PosixFileSystem.make_dirs)
-    remove_dir = _route(PosixFileSystem.remove_dir)
-    rename = _route(PosixFileSystem.rename, is_essential=True)
-    set_mtime_ms = _route(PosixFileSystem.set_mtime_ms)
-    sync_dir = _route(PosixFileSystem.sync_dir)
-    unlink = _route(PosixFileSystem.unlink)
-    _write_file = _route(PosixFileSystem.write_file)
+    make_dirs = _route("make_dirs")
+    remove_dir = _route("remove_dir")
+    rename = _route("rename", is_essential=True)
+    set_mtime_ms = _route("set_mtime_ms")
+    sync_dir = _route("sync_dir")
+    unlink = _route("unlink")
+    _write_file = _route("write_file")
 
 
 def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:
