@@ -16,13 +16,11 @@ import os.path
 import re
 from typing import NamedTuple
 
-from odradek.config.errors import InvalidConfig
-from odradek.config.sources import parse_properties
 from odradek.protocol.uuids import format_uuid, parse_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, replace_file
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
-from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE, META_PROPERTIES, PARTITION_METADATA
+from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE, META_PROPERTIES, PARTITION_METADATA, parse_segment_file
 
 CLEAN_SHUTDOWN_VERSION = 0
 UNKNOWN_BROKER_EPOCH = -1
@@ -74,6 +72,13 @@ def read_broker_epoch(fs: FileSystem, directory: str) -> int:
         return int(content["brokerEpoch"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return UNKNOWN_BROKER_EPOCH
+
+
+def holds_log(fs: FileSystem, path: str) -> bool:
+    """Return whether a directory has files of a log. A name such as `backup-2024` does not prove that it is one."""
+    return any(
+        entry.name.startswith(PARTITION_METADATA) or parse_segment_file(entry.name) for entry in fs.list_dir(path)
+    )
 
 
 def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
@@ -156,7 +161,7 @@ def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | Non
             raise CorruptCheckpoint(path, "has no node.id")
         directory_id = fields.get("directory.id")
         return MetaProperties(fields["cluster.id"], int(node_id), parse_uuid(directory_id) if directory_id else None)
-    except (ValueError, KeyError, InvalidConfig) as error:
+    except (ValueError, KeyError) as error:
         raise CorruptCheckpoint(path, "is malformed") from error
 
 
@@ -197,4 +202,10 @@ def _read_if_exists(fs: FileSystem, path: str) -> bytes:
 
 
 def _parse_properties(content: bytes) -> dict[str, str]:
-    return {name: value.text for name, value in parse_properties(content.decode("latin-1"), META_PROPERTIES).items()}
+    """Parse the subset of the syntax that Java's Properties.store writes for printable values."""
+    entries = re.findall(r"(?m)^[ \t]*([\w.]+)[ \t]*[=:](.*)", content.decode("latin-1"))
+    return {name: re.sub(r"\\u(.{4})|\\(.)", _unescape, value.strip()) for name, value in entries}
+
+
+def _unescape(match: re.Match[str]) -> str:
+    return match[2] or chr(int(match[1], 16))

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from odradek.config.views import LogConfig
+from odradek.storage.checkpoints.metadata_files import holds_log
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
@@ -38,7 +39,6 @@ from odradek.storage.segment.names import (
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
     LOG_SUFFIX,
-    PARTITION_METADATA,
     RECOVERY_POINT_CHECKPOINT,
     REMOTE_INDEX_CACHE_DIR,
     STRAY_DIR_SUFFIX,
@@ -283,13 +283,6 @@ def is_loadable_partition_dir(name: str) -> bool:
     if parsed is None or parsed.tp is None or parsed.suffix in (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX):
         return False
     return parsed.tp.topic != CLUSTER_METADATA_TOPIC
-
-
-def holds_log(fs: FileSystem, path: str) -> bool:
-    """Return whether a directory has files of a log. A name such as `backup-2024` does not prove that it is one."""
-    return any(
-        entry.name.startswith(PARTITION_METADATA) or parse_segment_file(entry.name) for entry in fs.list_dir(path)
-    )
 
 
 def to_storage_failure(operation: str, error: StorageFailure | OSError, path: str) -> StorageFailure:

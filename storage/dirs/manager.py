@@ -19,7 +19,7 @@ from functools import partial
 
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import holds_log, read_partition_metadata
 from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
 from odradek.storage.dirs.loader import (
@@ -28,7 +28,6 @@ from odradek.storage.dirs.loader import (
     LogDirLoader,
     LogFactory,
     LogToLoad,
-    holds_log,
     is_loadable_partition_dir,
 )
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir, OfflineLog

@@ -26,7 +26,6 @@ from odradek.broker.tools.client.errors import (
 )
 from odradek.broker.tools.client.groups import commit_offsets, fetch_committed_offsets
 from odradek.broker.tools.client.offsets import EARLIEST, LATEST, list_offsets
-from odradek.config.views import INT_MAX
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
@@ -183,7 +182,7 @@ def _parse_partition_data(
                 timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
                 records += (
                     ConsumerRecord(partition, record, timestamp_type, epoch)
-                    for record in iter_records(partition_data.records, batch_position, header, max_size=INT_MAX)
+                    for record in iter_records(partition_data.records, batch_position, header, max_size=2**31 - 1)
                     if record.offset >= fetch_offset
                 )
     except RecordsError as error:

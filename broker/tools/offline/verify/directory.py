@@ -18,8 +18,7 @@ from odradek.broker.tools.offline.verify.context import LogCheckResult
 from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets
-from odradek.storage.checkpoints.metadata_files import MetaProperties, read_meta_properties
-from odradek.storage.dirs.loader import holds_log
+from odradek.storage.checkpoints.metadata_files import MetaProperties, holds_log, read_meta_properties
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment.names import (
