@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 MAX_ELEMENTS = 120_000
 """The default of odradek.request.max.elements."""
 LONG_NAME_BYTES = 30_000
+LONG_NAME_COUNT = 50
 
 
 def send(run: Run, label: str, request: Any, version: int) -> bytes | None:
@@ -61,7 +62,7 @@ def largest_requests(key: ApiKey, run: Run) -> None:
     records = batches.from_values("x", timestamp=int(time.time() * 1000))
 
     def long_name(index: int) -> str:
-        return str(index).rjust(LONG_NAME_BYTES if index < 50 else 0, "x")
+        return str(index).rjust(LONG_NAME_BYTES if index < LONG_NAME_COUNT else 0, "x")
 
     if not versions:
         send(run, "long names", build_request(message_type, {}, long_name), supported[-1])
@@ -74,6 +75,7 @@ def largest_requests(key: ApiKey, run: Run) -> None:
         )
         send(run, f"{label} repeated", request, version)
         first_version = next(v for v in supported if path in array_paths(message_type, v))
+        counts[path] -= (LONG_NAME_COUNT + 2) * LONG_NAME_BYTES // BYTES_PER_ELEMENT  # long strings count as elements
         send(run, f"{label} long names", build_request(message_type, counts, long_name), first_version)
     if versions:
         request = build_request(message_type, counts_along(path, MAX_ELEMENTS + 1), str)
