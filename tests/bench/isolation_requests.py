@@ -130,7 +130,7 @@ def join_heartbeat(topic_count: int) -> Any:
 
 
 def real_partitions(run: Run) -> None:
-    """Requests that cover 50,000 partitions, which themselves need more memory than the target."""
+    """Requests that cover 50,000 partitions, which themselves take most of the memory."""
     cover_partitions(run, topic_count=10, partition_count=5000)
 
 

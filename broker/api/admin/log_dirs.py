@@ -25,6 +25,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple
 
 from odradek.broker.api.errors import to_error_code
@@ -158,13 +159,12 @@ class DescribeLogDirsApi:
         """Describe every log directory and the requested partitions in it."""
         requested = None if request.topics is None else await self._filter_existing(request.topics)
         disk_spaces = await asyncio.gather(*map(self._get_disk_space, self._log_manager.dirs), return_exceptions=True)
-        # Do not await between building `results` and `logs_by_dir`. A directory that failed in between would be
-        # reported as healthy but empty.
+        # Build `results` last. Otherwise a directory that failed in between would be reported as healthy but empty.
+        logs_by_dir = await self._group_logs_by_dir(requested)
         results = [
             self._describe_dir(log_dir, space, context)
             for log_dir, space in zip(self._log_manager.dirs, disk_spaces, strict=True)
         ]
-        logs_by_dir = self._group_logs_by_dir(requested)
         for result in results:
             if result.error_code == ErrorCode.NONE:
                 result.topics = await self._describe_topics(logs_by_dir[result.log_dir])
@@ -208,19 +208,22 @@ class DescribeLogDirsApi:
             result.total_bytes, result.usable_bytes = (min(size, LONG_MAX) for size in space_or_error)
         return result
 
-    def _group_logs_by_dir(self, requested: Iterable[TopicPartition] | None) -> Mapping[str, Sequence[_ReplicaLog]]:
+    async def _group_logs_by_dir(
+        self, requested: Iterable[TopicPartition] | None
+    ) -> Mapping[str, Sequence[_ReplicaLog]]:
         """Return the requested logs (all if None) by log directory path."""
         log_manager = self._log_manager
         logs_by_dir: dict[str, list[_ReplicaLog]] = {log_dir.path: [] for log_dir in log_manager.dirs}
-        for tp in log_manager.logs if requested is None else requested:
+        async for tp in sliced(
+            list({**log_manager.logs, **log_manager.future_logs}) if requested is None else requested
+        ):
             log, log_dir = log_manager.logs.get(tp), log_manager.dir_for_partition(tp)
             if log is not None and log_dir is not None:
                 logs_by_dir[log_dir.path].append(_ReplicaLog(tp, log, is_future=False))
-        for tp in log_manager.future_logs if requested is None else requested:
             future_replica = log_manager.future_logs.get(tp)
             if future_replica is not None:
                 logs_by_dir[future_replica.log_dir.path].append(_ReplicaLog(tp, future_replica.log, is_future=True))
-        return logs_by_dir
+        return {path: sorted(logs, key=attrgetter("is_future")) for path, logs in logs_by_dir.items()}
 
     async def _describe_topics(self, logs: Sequence[_ReplicaLog]) -> list[DescribeLogDirsTopic]:
         topics: dict[str, DescribeLogDirsTopic] = {}
