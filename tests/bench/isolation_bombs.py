@@ -54,7 +54,7 @@ def bombs(codec_name: str, run: Run) -> None:
                 topics = [{"name": shape, "partitions": [{"partition_index": 0, "timestamp": -3}]}]
                 responses = _send_concurrently(run, CONNECTIONS, "list_offsets", 7, replica_id=-1, topics=topics)
                 assert all(response.topics[0].partitions[0].offset > 0 for response in responses)
-                assert client.fetch(shape, 0, max_bytes=1).records
+                assert client.fetch(shape, 0, max_bytes=1, max_wait_ms=30_000).records
                 run.broker.http_get(f"/topics/{shape}")
             with run.measure(f"{label}, compaction"):
                 _compact(run, f"compacted-{shape}", bomb)
