@@ -12,7 +12,7 @@ def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartit
     coordinators = components.get_coordinators()
     for coordinator in () if coordinators is None else (coordinators.groups, coordinators.transactions):
         for partition in coordinator.failed_partitions():
-            damaged[TopicPartition(coordinator.TOPIC, partition)] = "its coordinator cannot load it"
+            damaged[TopicPartition(coordinator.TOPIC, partition)] = "the coordinator failed to load the partition"
     for tp in sorted(logs.stats.damaged_partitions):
         if tp in logs.logs and (ranges := logs.logs[tp].damaged_ranges()):
             path, damage = ranges[0]

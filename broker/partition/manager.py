@@ -121,7 +121,7 @@ class PartitionManager:
         if hosted is not None:
             return hosted
         if (topic, partition) in self._offline:
-            raise PartitionOffline(f"The log directory of partition {topic}-{partition} has failed.")
+            raise PartitionOffline(f"The log of partition {topic}-{partition} is offline.")
         if (topic, partition) in self._leaderless_epochs:
             raise NotLeader(NO_LEADER, self._leaderless_epochs[topic, partition])
         raise UnknownPartition(f"This broker has no partition {topic[:255]}-{partition}.")
