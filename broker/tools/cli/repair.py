@@ -11,6 +11,7 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.broker.tools.cli.verify import warn_about_missing_topics
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
 from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.broker.tools.repair.plan import Change, RepairError
@@ -40,7 +41,7 @@ def run(arguments: Sequence[str]) -> int:
         help="if cluster metadata is lost, reconstruct it from the remaining records and the partition directories",
     )
     parser.add_argument(
-        "--jobs", type=int, default=usable_cpu_count(), help="number of verifying processes (default: number of CPUs)"
+        "--jobs", type=int, default=usable_cpu_count(), help="number of worker processes (default: number of CPUs)"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     options = parser.parse_args(arguments)
@@ -54,7 +55,9 @@ def run(arguments: Sequence[str]) -> int:
 
     try:
         with lock_log_dirs(fs, paths):
-            repairer = LogDirRepairer(fs, *verify(options.topic), accept_metadata_loss=options.accept_metadata_loss)
+            verifier, report = verify(options.topic)
+            warn_about_missing_topics(options.topic, report)
+            repairer = LogDirRepairer(fs, verifier, report, accept_metadata_loss=options.accept_metadata_loss)
             with ProgressBar("planning") as progress:
                 changes = repairer.plan(progress.advance)
             _print_changes(changes, as_json=options.json)

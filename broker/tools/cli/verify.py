@@ -61,8 +61,15 @@ def run(arguments: Sequence[str]) -> int:
             report = verifier.run(progress.advance)
     except VerificationError as error:
         raise CommandError(str(error), status=EXIT_CANNOT_VERIFY) from error
+    warn_about_missing_topics(options.topic, report)
     _print_report(report, time.monotonic() - start_time_s, as_json=options.json)
     return EXIT_ERRORS_FOUND if report.error_count else 0
+
+
+def warn_about_missing_topics(topics: Sequence[str], report: VerificationReport) -> None:
+    """Warn about each `--topic` that matched no log, so that a misspelled name does not look like an intact topic."""
+    for topic in sorted(set(topics) - {result.tp.topic for result in report.results}):
+        sys.stderr.write(f"odradek: warning: no log of topic {topic} was found in these directories\n")
 
 
 def _print_report(report: VerificationReport, duration_s: float, *, as_json: bool) -> None:

@@ -132,6 +132,14 @@ def test_topic_filter_skips_other_topics(partition_dir: Path, capsys: pytest.Cap
     capsys.readouterr()
 
 
+@pytest.mark.parametrize("command", ["verify", "repair"])
+def test_unknown_topic_is_reported(command: str, partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (partition_dir.parent / "meta.properties").write_text("version=1\ncluster.id=c\nnode.id=1\n")
+    main([command, "--topic", "topic", "--topic", "misspelled", str(partition_dir.parent)])
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "misspelled" in warning
+
+
 def test_missing_directory_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["verify", str(tmp_path / "none")]) == EXIT_CANNOT_VERIFY
     assert capsys.readouterr().err == f"odradek: cannot read {tmp_path / 'none'}: No such file or directory\n"
