@@ -9,6 +9,8 @@ import pytest
 
 from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
 from odradek.broker.tools.repair.repairer import LogDirRepairer
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.compression import CompressionType
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import CorruptCheckpoint
@@ -158,3 +160,16 @@ def test_broker_serves_a_repaired_directory(
             values = [record.value for record in read_committed(client, "events", LOG_START_OFFSET)]
         assert (b"aborted" in values, b"committed" in values, values[-1]) == (False, True, b"next")
     assert not broker.logged_errors()
+
+
+def test_offsets_of_a_destroyed_dense_batch_are_not_reused(images: dict[str, Image], tmp_path: Path) -> None:
+    count = 60_000
+    batch = build_batch([(None, None)] * count, timestamp=1, codec=CompressionType.ZSTD)
+    assert len(batch) < count
+    image = {
+        name: data for name, data in images["clean"].items() if not name.startswith((f"{EVENTS}/0", "recovery", "repl"))
+    }
+    image[f"{EVENTS}/{0:020}.log"] = b"\xff" * 61 + batch[61:]
+    root = write_image(tmp_path / "data", image)
+    repair("--execute", root)
+    assert end_offset(log_batches(read_image(root), EVENTS)) >= count

@@ -41,6 +41,8 @@ from odradek.storage.segment.log_file import BatchView, LogFile
 from odradek.storage.segment.quarantine import QUARANTINE_DIR, list_damaged, unmark_damaged
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 
+_MAX_RECORDS_PER_BYTE = 16
+"""Overestimates the offsets in a damaged tail. zstd packs about two empty records into a byte."""
 _NO_OPS_PER_BATCH = 1000
 
 
@@ -172,15 +174,17 @@ class LogRepair:
         if not self._damage or self._damage[0].reason == UNUSED_SPACE:
             return end_offset
         damage, end_offset = self._damage[0], max(end_offset, self._high_watermark)
+        is_metadata = self.context.content_type is LogContentType.METADATA  # never compressed
+        max_count = damage.size * (1 if is_metadata else _MAX_RECORDS_PER_BYTE)
         if (header := damage.header) is not None:  # a complete batch may have been flushed after the last checkpoint
             if header.record_count == header.last_offset_delta + 1 > 0:
                 return max(end_offset, self.end_offset + header.record_count)
             if end_offset == self.end_offset:
                 counts = (header.record_count, header.last_offset_delta + 1)
-                return end_offset + max((count for count in counts if 0 < count < damage.size), default=damage.size)
+                return end_offset + max((count for count in counts if 0 < count < max_count), default=max_count)
         is_marked = max(self.segments) in self._marked_segments
         if end_offset == self.end_offset and (is_marked or (self.context.had_clean_shutdown and not recorded)):
-            return end_offset + damage.size  # an estimate: one offset for each byte
+            return end_offset + max_count
         return end_offset
 
     def _add_batch(self, position: int, header: BatchHeader, data: bytes, restored_damage: str) -> None:
