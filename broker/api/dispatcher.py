@@ -125,7 +125,9 @@ class _RouteEntry:
                 response.throttle_time_ms = throttle_ms
             codec = self._codec
             if is_large and codec is not None and codec.to_message is not None:
-                response, codec = codec.to_message(response), None
+                message = codec.to_message(response)
+                if message is not None:
+                    response, codec = message, None
             if codec is None:
                 encoder = _ResponseEncoder(response, context, self, quotas)
                 return [encoder.frame] if encoder.advance(LARGE_RESPONSE_BYTES) else encoder

@@ -110,6 +110,7 @@ class RouteCodec:
         encode: Takes (response, version, correlation id). Returns the buffers of the size prefix, header and body.
         collect_error_codes: Lists a response's error codes for the request metrics.
         to_message: Converts the response to a large request for the declared codec, which encodes in time slices.
+            It returns None if `encode` is fast enough.
     """
 
     __slots__ = ("collect_error_codes", "decode", "encode", "to_message")

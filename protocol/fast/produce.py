@@ -28,6 +28,7 @@ _FLEXIBLE_SINCE: Final = ProduceRequest.FLEXIBLE_SINCE
 _LOG_START_OFFSET_SINCE: Final = 5
 _RECORD_ERRORS_SINCE: Final = 8
 _TOPIC_IDS_SINCE: Final = 13
+_MAX_FAST_ELEMENTS: Final = 20_000
 
 _pack_int32: Final = Struct(">i").pack
 _pack_size_and_correlation_id: Final = Struct(">ii").pack
@@ -175,6 +176,13 @@ def collect_produce_error_codes(call: ProduceCall, codes: list[int]) -> None:
     """Append the error code of each failed partition of `call` to `codes`."""
     for error in call.errors():
         codes.append(error.error_code)
+
+
+def to_message_if_slow(call: ProduceCall) -> ProduceResponse | None:
+    """Return the response to `call` as a message, unless `encode_produce_response` needs only a few milliseconds."""
+    if len(call.topics) + len(call.batches) <= _MAX_FAST_ELEMENTS and not call.errors():
+        return None
+    return to_produce_response(call)
 
 
 def to_produce_response(call: ProduceCall) -> ProduceResponse:

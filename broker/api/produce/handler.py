@@ -52,7 +52,7 @@ from odradek.protocol.fast.produce import (
     collect_produce_error_codes,
     decode_produce_request,
     encode_produce_response,
-    to_produce_response,
+    to_message_if_slow,
 )
 from odradek.protocol.messages.produce import (
     BatchIndexAndErrorMessage,
@@ -170,7 +170,7 @@ class ProduceApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         codec = RouteCodec(
-            decode_produce_request, encode_produce_response, collect_produce_error_codes, to_produce_response
+            decode_produce_request, encode_produce_response, collect_produce_error_codes, to_message_if_slow
         )
         return (Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, reject_below_version=3, is_pipelined=True),)
 
