@@ -284,6 +284,8 @@ class Partition:
             and origin is AppendOrigin.CLIENT
             and len(self.isr) < self.effective_min_isr
         ):
+            if validated is not None:
+                log.on_append_failed(validated)
             raise NotEnoughReplicas(
                 f"The size of the current ISR Set({', '.join(map(str, self.isr))}) is insufficient to satisfy the "
                 f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
@@ -291,6 +293,8 @@ class Partition:
         # Offset commits and transaction markers continue on a full disk, so that consumers can make progress.
         disk = log.disk
         if disk.is_stalled or (disk.is_full and origin is AppendOrigin.CLIENT):
+            if validated is not None:
+                log.on_append_failed(validated)
             raise disk.unavailable_error()
         try:
             result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)

@@ -551,6 +551,14 @@ class PartitionLog:
         """
         self._state.producers.admit(producer_id)
 
+    def on_append_failed(self, batch: ValidatedBatch) -> None:
+        """Keep a new producer's later batches from overtaking a batch that it will retry.
+
+        Args:
+            batch: A batch that was rejected with a retriable error before it reached `append`.
+        """
+        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms())
+
     def active_producers(self) -> Iterator[ProducerStateEntry]:
         """Iterate over the producer state entries, for DescribeProducers.
 

@@ -476,6 +476,8 @@ async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
     try:
         await append.partition.durability.wait_to_produce(progress.size_bytes)
     except StorageError as failure:
+        if isinstance(append.validation, ValidatedBatch):
+            append.partition.log.on_append_failed(append.validation)
         append.validation = failure.with_traceback(None)
 
 

@@ -169,3 +169,19 @@ async def test_slow_decompression_on_many_connections_is_spread_over_loop_iterat
     for peer in peers:
         await peer.exchange()
     assert log.log_end_offset == 10
+
+
+@pytest.mark.parametrize("state", ["is_full", "is_stalled"])
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_new_producer_cannot_skip_a_batch_that_the_disk_rejected(server, peer, state, is_queued):
+    partition = server.host.create("t")
+    first, second = (produce("t", producer_id=7, producer_epoch=0, base_sequence=sequence) for sequence in (0, 1))
+    if is_queued:
+        partition.durability.pause_appends()
+    setattr(partition.log.disk, state, True)
+    await peer.exchange(first)
+    setattr(partition.log.disk, state, False)
+    partition.durability.resume_appends()
+    await peer.exchange(second, first, second)
+    errors = [(ErrorCode.KAFKA_STORAGE_ERROR, -1), (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)]
+    assert peer.results == [*errors, (0, 0), (0, 1)]
