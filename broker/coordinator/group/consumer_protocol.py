@@ -22,6 +22,8 @@ CONSUMER_PROTOCOL_TYPE = "consumer"
 
 MAX_PAYLOAD_ELEMENTS = 120_000
 """A payload with more topics and partitions is treated as malformed, because it is decoded on the event loop."""
+MAX_SUBSCRIBED_TOPICS = 60_000
+"""Limit on a classic group's distinct topic lists. Above it, the group counts as subscribed to every topic."""
 
 _VERSION_SIZE = 2
 
@@ -29,11 +31,15 @@ _VERSION_SIZE = 2
 def parse_subscribed_topics(*subscriptions: bytes) -> frozenset[str] | None:
     """Return the topics in serialized subscriptions, or None if one is malformed or they are too large together."""
     topics: list[str] = []
+    prefix = b""  # the version and topics of the previous subscription
     try:
-        for metadata in set(subscriptions):
-            topics += decode(
-                ConsumerProtocolSubscription, 0, metadata, _VERSION_SIZE, MAX_PAYLOAD_ELEMENTS - len(topics)
-            ).topics
+        for metadata in sorted(subscriptions):
+            if prefix and metadata.startswith(prefix):
+                continue  # members usually differ only in their user data and owned partitions
+            budget = MAX_SUBSCRIBED_TOPICS - len(topics)
+            names = decode(ConsumerProtocolSubscription, 0, metadata, _VERSION_SIZE, budget).topics
+            topics += names
+            prefix = metadata[: _VERSION_SIZE + 4 + 2 * len(names) + len("".join(names).encode())]
     except ProtocolError:
         return None
     return frozenset(topics)

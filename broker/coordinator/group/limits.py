@@ -120,7 +120,7 @@ def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> in
 
 
 def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics: Collection[str] = ()) -> int:
-    size = sum(map(getsizeof, filter(None, texts))) + sum(map(getsizeof, topics)) + ENTRY_BYTES * len(topics)
+    size = sum(map(getsizeof, filter(None, texts))) + sum(map(str.__sizeof__, topics)) + ENTRY_BYTES * len(topics)
     size += sum(ENTRY_BYTES + getsizeof(name) + len(metadata) for name, metadata in protocols)
     return MEMBER_BYTES + max(size, MIN_METADATA_BYTES)
 

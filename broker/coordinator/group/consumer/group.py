@@ -31,6 +31,7 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberAssignment,
     MemberState,
 )
+from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 
@@ -200,7 +201,10 @@ class ConsumerGroup:
                     del self._owner_epochs[topic_id]
 
     def _update_counts(self, member: ConsumerGroupMember, delta: int) -> None:
-        _adjust_counts(self._topic_name_counts, member.topic_names, delta)
+        if delta > 0:
+            self._topic_name_counts.update(member.topic_names)  # several times faster
+        else:
+            _adjust_counts(self._topic_name_counts, member.topic_names, delta)
         if member.topic_regex:
             _adjust_counts(self.regex_counts, (member.topic_regex,), delta)
         if member.server_assignor is not None:
@@ -220,25 +224,21 @@ class ConsumerGroup:
             excluding: Members to treat as removed.
             including: A member to treat as added.
         """
-        name_counts, regex_counts = self._topic_name_counts, self.regex_counts
-        leaving = tuple(excluding)
-        if leaving or including is not None:
-            name_counts, regex_counts = Counter(name_counts), Counter(regex_counts)
-            for member in leaving:
-                name_counts.subtract(member.topic_names)
-                regex_counts.subtract((member.topic_regex,) if member.topic_regex else ())
-            if including is not None:
-                name_counts.update(including.topic_names)
-                regex_counts.update((including.topic_regex,) if including.topic_regex else ())
-        topics = {name for name, count in name_counts.items() if count > 0}
-        topics.update(
+        name_counts, regex_counts = dict(self._topic_name_counts), Counter(self.regex_counts)
+        added_names = frozenset() if including is None else including.topic_names
+        for member in excluding:
+            _adjust_counts(name_counts, member.topic_names - added_names, -1)
+            regex_counts.subtract((member.topic_regex,) if member.topic_regex else ())
+        if including is not None and including.topic_regex:
+            regex_counts[including.topic_regex] += 1
+        return added_names.union(
+            name_counts,
             *(
                 self.resolved_regexes[r].topics
                 for r, count in regex_counts.items()
                 if count > 0 and r in self.resolved_regexes
             )
         )
-        return topics
 
     @property
     def subscribed_topic_names(self) -> frozenset[str]:
@@ -270,7 +270,8 @@ class ConsumerGroup:
                 or sum(len(cached_names) for cached_names, _ in cache) > MAX_CACHED_TOPIC_NAMES
             ):
                 cache.clear()
-            ids = frozenset(topics[name].topic_id for name in names | resolved.topics if name in topics)
+            existing = find_existing_topics(names, topics) + find_existing_topics(resolved.topics, topics)
+            ids = frozenset(topics[name].topic_id for name in existing)
             entry = cache[cache_key] = topics, resolved, ids
         return entry[2]
 
@@ -375,9 +376,9 @@ class ConsumerGroup:
             raise NonEmptyGroup
 
 
-def _adjust_counts(counter: Counter[str], names: Iterable[str], delta: int) -> None:
+def _adjust_counts(counter: dict[str, int], names: Iterable[str], delta: int) -> None:
     for name in names:  # Counter's __missing__ and __delitem__ are too slow for large subscriptions
-        if count := counter.get(name, 0) + delta:
+        if (count := counter.get(name, 0) + delta) > 0:
             counter[name] = count
         else:
-            counter.pop(name)
+            counter.pop(name, None)

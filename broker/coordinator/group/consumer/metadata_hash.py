@@ -81,7 +81,7 @@ class TopicHashCache:
     def _compute_group_hash(
         self, topic_names: frozenset[str], topics: Mapping[str, TopicImage], racks: dict[int, str | None]
     ) -> int:
-        existing_names = [name for name in topic_names if name in topics]
+        existing_names = find_existing_topics(topic_names, topics)
         if not existing_names:
             return 0
         # Python and Java sort ASCII strings identically.
@@ -100,6 +100,11 @@ class TopicHashCache:
         hash_value = topic_hash(topic, racks)
         self._topic_hashes[topic.name] = (topic, racks, hash_value)
         return hash_value
+
+
+def find_existing_topics(names: frozenset[str], topics: Mapping[str, TopicImage]) -> list[str]:
+    """Return the names that are in `topics`, by iterating over the smaller collection."""
+    return list(filter(names.__contains__, topics) if len(topics) < len(names) else filter(topics.__contains__, names))
 
 
 def topic_hash(topic: TopicImage, racks: dict[int, str | None]) -> int:

@@ -64,6 +64,18 @@ CONSUMER_GROUP_RECORD_TYPES = frozenset(_SCHEMAS_BY_RECORD_TYPE)
 """The record types that belong to consumer groups."""
 
 
+class ParsedMemberMetadata(NamedTuple):
+    """A deserialized member metadata record."""
+
+    key: ConsumerGroupMemberMetadataKey
+    value: ConsumerGroupMemberMetadataValue
+
+    @property
+    def group_id(self) -> str:
+        """The member's group."""
+        return self.key.group_id
+
+
 class ParsedTargetAssignment(NamedTuple):
     """A deserialized target assignment record."""
 
@@ -87,7 +99,7 @@ class ParsedRegex(NamedTuple):
     resolved: ResolvedRegex
 
 
-ParsedConsumerRecord = ParsedTargetAssignment | ParsedCurrentAssignment | ParsedRegex
+ParsedConsumerRecord = ParsedMemberMetadata | ParsedTargetAssignment | ParsedCurrentAssignment | ParsedRegex
 """Deserialized forms of the potentially large records, which let replay skip decoding."""
 
 # -- writing ---------------------------------------------------------------------------------------------------------
@@ -114,7 +126,8 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
             ],
         ),
     )
-    return _record(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
+    key = ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
+    return _record(key, value, ParsedMemberMetadata(key, value))
 
 
 def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
@@ -342,7 +355,9 @@ class ConsumerGroupReplayer:
     def apply_parsed(self, parsed: ParsedConsumerRecord) -> None:
         """Apply a record that this broker just wrote, without decoding it."""
         group = self._get_or_create_group(parsed.group_id)
-        if type(parsed) is ParsedTargetAssignment:
+        if type(parsed) is ParsedMemberMetadata:
+            self._replay_member_metadata(group, parsed.key, parsed.value)
+        elif type(parsed) is ParsedTargetAssignment:
             group.target_assignments[parsed.member_id] = parsed.target
         elif type(parsed) is ParsedCurrentAssignment:
             member = parsed.member

@@ -469,6 +469,19 @@ async def test_id_pattern_does_not_backtrack_catastrophically() -> None:
     assert len(await rig.coordinator.list_transactions(TransactionFilter(), "(a|aa)+")) == 1
 
 
+async def test_listing_yields_and_tolerates_new_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
+    rig, ids = TransactionRig(), {f"old-{index}" for index in range(100)}
+    for transactional_id in sorted(ids):
+        await rig.begin(transactional_id)
+    listing = asyncio.ensure_future(rig.coordinator.list_transactions(TransactionFilter()))
+    await asyncio.sleep(0)
+    assert not listing.done()
+    for index in range(20):
+        await rig.begin(f"new-{index}")
+    assert ids <= {item.transactional_id for item in await listing}
+
+
 async def test_listing_filters_by_state_producer_duration_and_pattern() -> None:
     rig = TransactionRig()
     await rig.begin("a-1", T0)
