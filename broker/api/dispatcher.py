@@ -50,12 +50,41 @@ MAX_LARGE_REQUESTS: Final = 2
 """Requests that exceed either threshold need one of this many slots, which bounds their total memory."""
 SLOT_LEASE_S: Final = 10.0
 """A request that takes longer, for example because it waits for a rebalance, continues without its slot."""
+SMALL_RESPONSE_BYTES: Final = 64 * 1024
+"""An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
+_REBALANCE_APIS: Final = (ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP)
+"""A client can make these wait for their whole lease at no cost, so they have their own slots."""
+
+
+class _Backlog:
+    """The memory of requests or unfinished responses that have no slot yet. It may reach half of `limit`."""
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self._limit = limit
+        self._sizes: dict[PendingRequest, int] = {}
+        self._total_bytes = 0
+
+    @property
+    def is_half_used(self) -> bool:
+        return self._total_bytes > self._limit.maximum // 4
+
+    def update(self, request: PendingRequest, size: int) -> None:
+        """Record a request's usage, or raise CloseConnection."""
+        self.remove(request)
+        if self._sizes and self._total_bytes + size > self._limit.maximum // 2:
+            self._limit.hit_count += 1
+            raise CloseConnection(f"too many large requests are waiting for {self._limit}")
+        self._sizes[request] = size
+        self._total_bytes += size
+
+    def remove(self, request: PendingRequest) -> None:
+        self._total_bytes -= self._sizes.pop(request, 0)
 
 
 class _ResponseEncoder:
     """Encodes a response message with the declared codec, one time slice at a time."""
 
-    __slots__ = ("_limit", "_quotas", "_steps", "_time_slice", "frame")
+    __slots__ = ("_limit", "_quotas", "_steps", "_time_slice", "frame", "is_complete")
 
     def __init__(
         self, response: Any, context: RequestContext, entry: _RouteEntry, quotas: RequestQuotas | None
@@ -66,21 +95,22 @@ class _ResponseEncoder:
         self._limit = entry.response_limit
         self._quotas = quotas
         self._time_slice = TimeSlice()
+        self.is_complete = False
 
     def advance(self, pause_bytes: int) -> bool:
         """Encode for one time slice or until the size exceeds `pause_bytes`. Return whether `frame` is complete."""
         if self._quotas is not None:
             self._quotas.resume_timer()
-        is_complete = True
+        self.is_complete = True
         for _ in self._steps:
             _check_response_size(len(self.frame), self._limit)
             if self._time_slice.step() or len(self.frame) > pause_bytes:
-                is_complete = False
+                self.is_complete = False
                 break
         pack_size_into(self.frame, 0, len(self.frame) - SIZE_PREFIX_BYTES)
         if self._quotas is not None:
             self._quotas.record_response_encoding_time()
-        return is_complete
+        return self.is_complete
 
 
 def _check_response_size(size: int, limit: ResourceLimit) -> None:
@@ -92,10 +122,11 @@ def _check_response_size(size: int, limit: ResourceLimit) -> None:
 class _RouteEntry:
     """A route with its request statistics."""
 
-    __slots__ = ("_codec", "api_key", "response_limit", "route", "stats")
+    __slots__ = ("_codec", "api_key", "response_limit", "route", "slots", "stats")
 
-    def __init__(self, route: Route, stats: BrokerStats) -> None:
+    def __init__(self, route: Route, stats: BrokerStats, slots: asyncio.Semaphore) -> None:
         self.route = route
+        self.slots = slots
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
@@ -130,7 +161,7 @@ class _RouteEntry:
                     response, codec = message, None
             if codec is None:
                 encoder = _ResponseEncoder(response, context, self, quotas)
-                return [encoder.frame] if encoder.advance(LARGE_RESPONSE_BYTES) else encoder
+                return [encoder.frame] if encoder.advance(SMALL_RESPONSE_BYTES) else encoder
             codes: list[int] = []
             codec.collect_error_codes(response, codes)
             self.stats.count_errors(codes)
@@ -169,43 +200,71 @@ class _DispatchedRequest(PendingRequest):
         self._started_ns = started_ns
         self._delayed_at_ns = dispatcher.monotonic_ns()
 
-    async def _acquire_slot(self) -> None:
-        await self._dispatcher.slots.acquire()
+    async def _acquire_slot(self, backlog: _Backlog) -> None:
+        try:
+            await self._entry.slots.acquire()
+        finally:
+            backlog.remove(self)
         self._lease = asyncio.get_running_loop().call_later(SLOT_LEASE_S, self._release_slot)
 
     def _release_slot(self) -> None:
         if self._lease is not None:
             self._lease.cancel()
             self._lease = None
-            self._dispatcher.slots.release()
+            self._entry.slots.release()
 
     async def handle_large(self, frame: memoryview, position: int) -> None:
         """Wait for a slot, then decode and handle a request that is too large to decode on the event loop."""
         self._is_large = True
-        await self._acquire_slot()
+        await self._acquire_slot(self._dispatcher.request_backlog)
         try:
             await self.await_handler(self._dispatcher.decode_and_handle(self._entry, frame, position, self.context))
+            if self._is_operation_working():
+                await get_run_queue().repeat(self._is_operation_working)
         finally:
             if not self._is_encoding:
                 self._release_slot()
 
+    def _is_operation_working(self) -> bool:
+        waiter = self.waiter
+        return isinstance(waiter, DelayedOperation) and waiter.needs_time_slice()
+
     def continue_encoding(self, encoder: _ResponseEncoder) -> None:
-        """Encode the rest of the response in a task, which is cancelled if the connection closes."""
+        """Encode the rest of the response in a task, which is cancelled if the connection closes.
+
+        Raises:
+            CloseConnection: Unfinished responses use too much memory.
+        """
+        self._count_response(encoder)
         self._is_encoding = True
         self.context.continues_after_disconnect = True  # a client that has only half-closed gets its response
         task = self._dispatcher.tasks.spawn("encode", self._encode(encoder))
-        task.add_done_callback(lambda _: self._release_slot())
+        task.add_done_callback(self._on_encoding_done)
         self.delay(task, False)
+
+    def _on_encoding_done(self, task: object) -> None:
+        self._dispatcher.response_backlog.remove(self)
+        self._release_slot()
+
+    def _count_response(self, encoder: _ResponseEncoder) -> None:
+        if self._lease is None and len(encoder.frame) > SMALL_RESPONSE_BYTES:
+            self._dispatcher.response_backlog.update(self, len(encoder.frame))
+
+    def _encode_without_slot(self, encoder: _ResponseEncoder) -> bool:
+        """Encode for one time slice. Return False if the response is complete or needs a slot."""
+        pause_bytes = SMALL_RESPONSE_BYTES if self._dispatcher.response_backlog.is_half_used else LARGE_RESPONSE_BYTES
+        if len(encoder.frame) > pause_bytes or encoder.advance(pause_bytes):
+            return False
+        self._count_response(encoder)
+        return True
 
     async def _encode(self, encoder: _ResponseEncoder) -> None:
         run_queue = get_run_queue()
         try:
-            await run_queue.repeat(
-                lambda: not encoder.advance(LARGE_RESPONSE_BYTES) and len(encoder.frame) <= LARGE_RESPONSE_BYTES
-            )
-            if len(encoder.frame) > LARGE_RESPONSE_BYTES:
+            await run_queue.repeat(partial(self._encode_without_slot, encoder))
+            if not encoder.is_complete:
                 if self._lease is None:
-                    await self._acquire_slot()
+                    await self._acquire_slot(self._dispatcher.response_backlog)
                 await run_queue.repeat(lambda: not encoder.advance(self._entry.response_limit.maximum))
         except Exception as failure:
             self._on_error(failure)
@@ -238,13 +297,13 @@ class _DispatchedRequest(PendingRequest):
     def _on_response(self, response: Any) -> None:
         try:
             buffers = self._entry.respond(response, self.context, self._is_large)
+            if isinstance(buffers, _ResponseEncoder):
+                self.continue_encoding(buffers)
+                return
         except Exception as failure:
             self._on_error(failure)
             return
-        if isinstance(buffers, _ResponseEncoder):
-            self.continue_encoding(buffers)
-        else:
-            self._record_and_finish(buffers)
+        self._record_and_finish(buffers)
 
     def _on_error(self, failure: Exception) -> None:
         self._record_and_finish(self._entry.record_failure(failure, self.context))
@@ -278,14 +337,16 @@ class RequestDispatcher:
     ) -> None:
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)
-        self.slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
+        self.request_backlog = _Backlog(stats.limits.requests)
+        self.response_backlog = _Backlog(stats.limits.responses)
         self.tasks = TaskOwner("dispatcher")
         self._stats = stats
         self._quotas = quotas
         self.monotonic_ns = monotonic_ns
         api_versions_route = routes[ApiKey.API_VERSIONS]
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
-        self._routes = {int(key): _RouteEntry(route, stats) for key, route in routes.items()}
+        slots, rebalance_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS), asyncio.Semaphore(MAX_LARGE_REQUESTS)
+        self._routes = {int(key): _RouteEntry(route, stats, rebalance_slots if key in _REBALANCE_APIS else slots) for key, route in routes.items()}
 
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request. See `Dispatcher.execute`."""
@@ -307,6 +368,8 @@ class RequestDispatcher:
             request = entry.decode(frame, header.body_position, version, self._inline_elements)
         except MessageTooLarge:
             pending = _DispatchedRequest(entry, context, started_ns, self)
+            if not context.owns_frame:  # the copy has no reservation, and outlives its connection
+                self.request_backlog.update(pending, len(frame))
             pending.handler = pending.handle_large(
                 frame if context.owns_frame else memoryview(bytearray(frame)), header.body_position
             )

@@ -72,6 +72,10 @@ class DelayedOperation:
         """Complete the operation because its timeout has elapsed."""
         raise NotImplementedError
 
+    def needs_time_slice(self) -> bool:
+        """Return whether the operation has work left that does not depend on an event."""
+        return False
+
     def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
         """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
 

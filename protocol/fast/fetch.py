@@ -37,6 +37,7 @@ _pack_aborted_v4: Final = Struct(">qq").pack
 _pack_aborted_v12: Final = Struct(">qqx").pack
 _pack_diverging_epoch: Final = Struct(">iqx").pack
 _pack_current_leader: Final = Struct(">iix").pack
+_FIELDS_PER_JOIN: Final = 512  # `bytes.join` allocates 80 bytes per element
 _NO_TAGS: Final = b"\0"
 _NO_PREFERRED_READ_REPLICA: Final = b"\xff\xff\xff\xff"
 # The fields after the offsets of an empty partition. A sessionless response may consist of thousands of these.
@@ -211,13 +212,14 @@ def encode_fetch_response(response: FetchResult, version: int, correlation_id: i
 
 
 class _ResponseWriter:
-    __slots__ = ("_chunks", "_fields", "_is_flexible", "_version")
+    __slots__ = ("_chunks", "_fields", "_is_flexible", "_joined_count", "_version")
 
     def __init__(self, version: int) -> None:
         self._version = version
         self._is_flexible = version >= FIRST_FLEXIBLE_VERSION
         self._chunks: list[Any] = []
         self._fields: list[bytes] = []  # written since the last region
+        self._joined_count = 0  # the leading elements of `_fields` that each hold many fields
 
     def write(self, response: FetchResult, correlation_id: int) -> list[Any]:
         fields, chunks = self._fields, self._chunks
@@ -249,6 +251,9 @@ class _ResponseWriter:
 
     def _write_partition(self, result: PartitionResult) -> None:
         fields, aborted = self._fields, result.aborted_transactions
+        if len(fields) - self._joined_count > _FIELDS_PER_JOIN:
+            fields[self._joined_count :] = [b"".join(fields[self._joined_count :])]
+            self._joined_count += 1
         offsets: bytes = _pack_partition(
             result.index, result.error_code, result.high_watermark, result.last_stable_offset, result.log_start_offset
         )
@@ -268,6 +273,7 @@ class _ResponseWriter:
             self._chunks.append(b"".join(fields))
             self._chunks.append(result.region)
             fields.clear()
+            self._joined_count = 0
         if self._is_flexible:
             fields.append(tags)
 

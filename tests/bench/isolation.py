@@ -133,6 +133,8 @@ SCENARIOS = [
     ),
     Scenario("memory-partial-frames", isolation_memory.partial_frames),
     Scenario("memory-unread-responses", isolation_memory.unread_responses),
+    Scenario("memory-concurrent-responses", isolation_memory.concurrent_responses),
+    Scenario("memory-concurrent-fetches", isolation_memory.concurrent_fetches),
     Scenario("memory-transactional-ids", isolation_memory.transactional_ids),
     Scenario("memory-groups", isolation_memory.groups),
     Scenario("memory-offsets", isolation_memory.offsets),

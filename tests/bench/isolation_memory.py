@@ -141,3 +141,27 @@ def descriptors(run: Run) -> None:
                 results = client.request("fetch", 11, **fetch_values(topics, version=11)).responses[0].partitions
                 assert any(result.records for result in results) and not any(result.error_code for result in results)
                 unread -= {result.partition_index for result in results if result.records}
+
+
+def concurrent_responses(run: Run) -> None:
+    with run.connect() as client, ExitStack() as stack:
+        find_coordinator(client, "g")
+        RawClassicMember(client, "g").become_stable(bytes(100_000))
+        with run.measure("150 connections each ask for a 10 MB response"):
+            send_on_all(run, stack, 150, client.frame("describe_groups", 5, groups=["g"] * 100)[1])
+
+
+def concurrent_fetches(run: Run) -> None:
+    with run.connect() as client, ExitStack() as stack:
+        topics = [{"topic": "unknown", "partitions": [fetch_row(index, 0) for index in range(119_999)]}]
+        _, frame = client.frame("fetch", 4, **fetch_values(topics, version=4))
+        with run.measure("10 connections each fetch 120,000 unknown partitions"):
+            send_on_all(run, stack, 10, frame)
+
+
+def send_on_all(run: Run, stack: ExitStack, count: int, frame: bytes) -> None:
+    """Send a frame on new connections, and wait until each has a response or is closed."""
+    sockets = [stack.enter_context(run.connect()).socket for _ in range(count)]
+    for sock in sockets:
+        sock.sendall(frame)
+    run.outcome = f"{sum(len(sock.recv(1)) for sock in sockets)} responses"

@@ -20,14 +20,14 @@ See Kafka's KafkaApis.handleFetchRequest and DelayedFetch.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from operator import attrgetter
 from time import monotonic_ns
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
+from odradek.broker.api.fetch.sessions import FINAL_EPOCH, INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
@@ -57,6 +57,9 @@ FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
 
 READS_PER_CLOCK_CHECK: Final = 32
 """A fetch reads this many partitions at a time, and yields to other connections once its time slice has ended."""
+
+PARTITIONS_PER_STEP: Final = 4096
+"""A full request with more partitions yields to the event loop while its session is built."""
 
 REDUCED_FETCH_BYTES: Final = 1024 * 1024
 """The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
@@ -114,11 +117,26 @@ class FetchApi:
         codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
         return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec),)
 
-    def fetch(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch:
+    def fetch(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch | Awaitable[FetchResult | DelayedFetch]:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
+        if len(request.partitions) > PARTITIONS_PER_STEP and request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
+            return self._fetch_in_steps(request, context)
         session = self.sessions.resolve(request)
         if not isinstance(session, FetchSession):
             return FetchResult([], error_code=session.value)
+        return DelayedFetch(self, request, context, session).start()
+
+    async def _fetch_in_steps(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch:
+        """Handle a large full request. No other request can see its session until it has a response."""
+        context.continues_after_disconnect = True  # a client that has only half-closed gets its response
+        partitions = request.partitions
+        request.partitions, request.forgotten = [], []
+        session = self.sessions.resolve(request)
+        assert isinstance(session, FetchSession)
+        for start in range(0, len(partitions), PARTITIONS_PER_STEP):
+            request.partitions = partitions[start : start + PARTITIONS_PER_STEP]
+            session.update(request)
+            await asyncio.sleep(0)
         return DelayedFetch(self, request, context, session).start()
 
 
@@ -163,10 +181,16 @@ class DelayedFetch(DelayedOperation):
             raise
         if response is not None:
             return response
+        self._request.partitions.clear()  # no limit covers them, and the client decides how long the fetch waits
+        self._request.forgotten.clear()
         # A fetch that only needs more time slices still responds to a client that has half-closed its connection.
         self._context.continues_after_disconnect = self._reader.can_respond() or not self._may_wait
         self._purgatory.add(self, max(DISK_WAIT_MS if self._reader.awaits_disk() else 0, self._request.max_wait_ms))
         return self
+
+    def needs_time_slice(self) -> bool:
+        """Return whether a pass is in progress."""
+        return bool(self._unread) and self.deadline_tick >= 0
 
     def try_complete(self, changed: set[Any]) -> None:
         """Continue reading, and complete the fetch if its response is ready."""

@@ -25,7 +25,9 @@ from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
+from odradek.protocol.messages.sync_group import SyncGroupRequest
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
+from tests.support.large_requests import build_request, to_frame
 from tests.support.partition_host import LISTENER
 
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
@@ -400,3 +402,54 @@ async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: D
         assert len(harness.requests) == min(MAX_LARGE_REQUESTS + cancelled_count, len(tasks))
         task.cancel()
         await asyncio.wait([task])
+
+
+LARGE_LIST_GROUPS = to_frame(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)[4:]
+
+
+def run_on_new_connection(harness: DispatcherHarness, frame: bytes) -> Any:
+    harness.context = RequestContext(3, LISTENER, "10.0.0.9")
+    return harness.run(frame)
+
+
+async def test_requests_that_wait_for_a_slot_are_limited(harness: DispatcherHarness) -> None:
+    harness.stats.limits.requests.maximum = 2 * 3 * len(LARGE_LIST_GROUPS)
+    for _ in range(2):
+        waiting = [run_on_new_connection(harness, LARGE_LIST_GROUPS) for _ in range(3)]
+        with pytest.raises(CloseConnection):
+            run_on_new_connection(harness, LARGE_LIST_GROUPS)
+        await asyncio.gather(*(pending.handler for pending in waiting))
+
+
+async def test_unfinished_responses_are_limited(harness: DispatcherHarness) -> None:
+    harness.stats.limits.responses.maximum = 2_000_000
+    harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 150)
+    for is_abandoned in (True, False, False):
+        accepted = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(2)]
+        with pytest.raises(CloseConnection):
+            accepted.extend(run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(20))
+        for pending in accepted if is_abandoned else ():
+            pending.abandon()
+        await harness.dispatcher.tasks.join()
+        assert is_abandoned or all(len(pending.outcome[0]) > 4_500_000 for pending in accepted)
+
+
+async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harness: DispatcherHarness) -> None:
+    rebalanced, handled = asyncio.Event(), []
+
+    async def handle(request: Any, context: RequestContext) -> None:
+        handled.append(request.API_KEY)
+        await rebalanced.wait()
+
+    async def run_inline(call: Callable[[], Any]) -> Any:
+        return call()
+
+    routes = {key: Route(key, 0, 4, handle) for key in (ApiKey.SYNC_GROUP, ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
+    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
+    sync = to_frame(build_request(SyncGroupRequest, {("assignments",): MAX_INLINE_ELEMENTS + 1}, str), 4)[4:]
+    frames = [sync] * MAX_LARGE_REQUESTS + [LARGE_LIST_GROUPS]
+    handlers = asyncio.gather(*(run_on_new_connection(harness, frame).handler for frame in frames))
+    await asyncio.sleep(0)
+    rebalanced.set()
+    assert ApiKey.LIST_GROUPS in handled
+    await handlers

@@ -1,0 +1,65 @@
+"""Tests for Fetch requests that need a dispatcher slot and several time slices."""
+
+import asyncio
+from itertools import count
+
+from odradek.broker.api.dispatcher import MAX_LARGE_REQUESTS, RequestDispatcher
+from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP, FetchApi
+from odradek.broker.api.fetch.sessions import FetchSessionCache
+from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.network.route import TIME_SLICE_NS, Route
+from odradek.broker.network.run_queue import get_run_queue
+from odradek.broker.quota.clients import ClientQuotas
+from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.instruments import BrokerStats
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic
+from tests.support.large_requests import to_frame
+from tests.support.partition_host import request_context
+
+VERSION = 11
+INDEXES = range(PARTITIONS_PER_STEP + 10)
+
+
+class Server:
+    def __init__(self, hosted):
+        self.requests = []
+        sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
+        (route,) = FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20).routes()
+        routes = {ApiKey.FETCH: route, ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda *_: None)}
+        quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
+        self.dispatcher = RequestDispatcher(routes, BrokerStats(), quotas, lambda: 0, self.decode)
+
+    async def decode(self, call):
+        self.requests.append(call())
+        return self.requests[-1]
+
+    def fetch(self, indexes):
+        topic = FetchTopic(topic="t", partitions=[FetchPartition(partition=index) for index in indexes])
+        frame = to_frame(FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[topic]), VERSION)
+        return self.dispatcher.execute(memoryview(frame)[4:], request_context(ApiKey.FETCH, VERSION))
+
+
+async def test_fetch_keeps_its_slot_while_it_reads(hosted, monkeypatch):
+    monkeypatch.setattr("odradek.broker.api.fetch.handler.monotonic_ns", count(0, TIME_SLICE_NS).__next__)
+    server = Server(hosted)
+    fetches = [server.fetch(INDEXES) for _ in range(MAX_LARGE_REQUESTS + 1)]
+    handlers = asyncio.gather(*(fetch.handler for fetch in fetches))
+    for _ in range(50):
+        await asyncio.sleep(0)
+    assert len(server.requests) == MAX_LARGE_REQUESTS
+    await handlers
+    await get_run_queue().repeat(lambda: not all(fetch.outcome for fetch in fetches))
+    [topic] = decode(FetchResponse, VERSION, b"".join(fetches[-1].outcome), 8).responses
+    assert [row.partition_index for row in topic.partitions] == list(INDEXES)
+
+
+async def test_waiting_fetch_releases_its_slot_and_its_duplicate_partitions(hosted):
+    hosted.create("t")
+    server = Server(hosted)
+    fetches = [server.fetch([0] * len(INDEXES)) for _ in range(MAX_LARGE_REQUESTS + 1)]
+    await asyncio.gather(*(fetch.handler for fetch in fetches))
+    for fetch, request in zip(fetches, server.requests, strict=True):
+        assert (fetch.outcome, request.partitions) == (None, [])
+        fetch.abandon()
