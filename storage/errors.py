@@ -169,6 +169,19 @@ class CorruptRecord(AppendRejected):
     """The CRC, size field or compressed payload is invalid (CORRUPT_MESSAGE)."""
 
 
+class NoSpaceForRecovery(CorruptRecord):
+    """A log cannot be loaded until its disk has free space.
+
+    Args:
+        message: What could not be written.
+        needed_bytes: The space that recovery needs, as far as known.
+    """
+
+    def __init__(self, message: str, needed_bytes: int = 0) -> None:
+        super().__init__(message)
+        self.needed_bytes = needed_bytes
+
+
 class ChecksumMismatch(CorruptRecord):
     """The computed CRC of a batch differs from the CRC in its header."""
 

@@ -20,6 +20,7 @@ class StorageStats:
         "duplicate_batches",
         "flush_ns",
         "flushes",
+        "had_transactions",
         "observe_delivery_lateness",
         "producer_ids",
         "recovered_segments",
@@ -49,6 +50,8 @@ class StorageStats:
         self.restored_batches = 0
         self.scrubbed_bytes = 0
         self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since
+        # Whether transactions may have been used before startup. If not, a missing transaction index needs no check.
+        self.had_transactions = True
         # Set by the log scrubber; see `ensure_trusted`. Without it, segments are checked in the calling thread.
         self.request_check: Callable[[TopicPartition], None] | None = None
         # Set by monitoring. A topic with scheduled delivery hides each batch from consumers until its timestamp has

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from functools import partial
@@ -10,7 +11,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.segment_check import run_check
 from odradek.broker.partition.transactions import append_marker
-from odradek.broker.runtime.descriptors import retry_transient
+from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import parse_header, parse_prefix
@@ -127,6 +128,8 @@ class InternalTopicLog:
             StorageFailure: A read failed and the log directory was taken offline.
             CorruptBatch: A batch header is invalid.
         """
+        while self._partitions.is_postponed(TopicPartition(self._topic, partition)):  # noqa: ASYNC110
+            await asyncio.sleep(RETRY_BACKOFF_S)
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
         try:

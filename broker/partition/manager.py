@@ -16,6 +16,7 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
+from odradek.broker.metadata.topic_names import TRANSACTION_STATE
 from odradek.broker.partition.durability import PartitionIo
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.partition import DeliveryService, Partition
@@ -76,7 +77,7 @@ class PartitionManager:
         # Directory of each log that went offline while the broker was running.
         self._failed_dir_by_partition: dict[TopicPartition, LogDir] = {}
         self._applied_delta: MetadataDelta | None = None  # applied by `update_in_steps`, but not yet published
-        # New partitions whose log could not be created yet, because the disks were full or stalled.
+        # Partitions whose log could not be created or recovered yet, because the disks were full or stalled.
         self._postponed: dict[TopicPartition, PartitionDelta] = {}
         self.topic_stats = BrokerTopicStats()
         self._has_image = False  # stray logs are identified once, when the first image is published
@@ -221,6 +222,14 @@ class PartitionManager:
         """
         return self._plan_creation([entry for tp, entry in self._postponed.items() if tp in self._offline], image)
 
+    def is_postponed(self, tp: TopicPartition) -> bool:
+        """Return whether a partition waits for its log to be created or recovered.
+
+        Args:
+            tp: The partition.
+        """
+        return tp in self._postponed
+
     def host_postponed(self, image: MetadataImage) -> None:
         """Bring the partitions online whose postponed logs have been created.
 
@@ -241,6 +250,8 @@ class PartitionManager:
             failures: list[StorageFailure] = []
             for entry in missing:
                 try:
+                    if self._logs.retry_recovery(entry.topic_partition, failures.append):
+                        continue
                     self._logs.create(
                         entry.topic_partition,
                         entry.topic.topic_id,
@@ -300,6 +311,7 @@ class PartitionManager:
         is_first_image = not self._has_image
         if is_first_image:
             self._has_image = True
+            self._logs.stats.had_transactions = TRANSACTION_STATE in image.topics_by_name
             self._mark_stray_logs(image)
         for topic in delta.deleted_topics:
             yield from self._delete_topic(topic, image)
@@ -330,7 +342,7 @@ class PartitionManager:
         if self._node_id not in entry.image.replicas:
             return
         tp = entry.topic_partition
-        if tp in self._postponed:
+        if tp in self._postponed or (tp not in self._logs.logs and self._logs.is_recovery_postponed(tp)):
             logger.warning("partition waits for an available log directory partition=%s", tp)
             self._postponed[tp] = entry
             self._offline.add(tp)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from odradek.broker.runtime.descriptors import retry_transient
+from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.integrity import SegmentCheck
 
@@ -19,12 +19,13 @@ async def run_check(check: SegmentCheck, run_step: Callable[[Callable[[], bool]]
     Raises:
         StorageFailure: The segment cannot be read or corrected.
     """
+
+    async def advance() -> bool:
+        return check.is_valid() and await run_step(check.run_step)
+
     try:
-        while True:
-            if not check.is_valid():
-                return
-            if not await run_step(check.run_step):
-                break
+        while await retry_transient_io(advance):
+            pass
     except StorageFailure:
         if check.is_valid():
             raise

@@ -26,7 +26,7 @@ from odradek.storage.checkpoints.metadata_files import holds_log
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
+from odradek.storage.errors import CorruptRecord, DiskFull, NoSpaceForRecovery, StorageError, StorageFailure
 from odradek.storage.log.deletion_queue import FileDeletionQueue
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.log.page_cache import PageCacheBudget
@@ -93,7 +93,7 @@ class LogToLoad:
         # Set by the worker that loads the log.
         self.log: PartitionLog | None = None
         self.failure: StorageError | None = None
-        self.corruption = ""  # why the log stays offline, although its directory is usable
+        self.corruption: CorruptRecord | None = None  # why the log stays offline, although its directory is usable
 
 
 OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
@@ -244,18 +244,28 @@ class LogDirLoader:
                 log_to_load = self._queue.popleft()
             except IndexError:
                 break
-            try:
-                log_to_load.log = self._open_log(log_to_load, self, progress)
-            except CorruptRecord as corruption:
-                logger.error("log is damaged and stays offline partition=%s reason=%s", log_to_load.tp, corruption)
-                log_to_load.corruption = str(corruption)
-            except (StorageError, OSError) as error:
-                log_to_load.failure = (
-                    error if isinstance(error, StorageError) else to_storage_failure("load", error, log_to_load.path)
-                )
+            self.load(log_to_load, progress)
+            if log_to_load.failure is not None:
                 self.is_stopped = True
             progress.remaining_segments = 0
         progress.is_loading = False
+
+    def load(self, log_to_load: LogToLoad, progress: LoadProgress) -> None:
+        """Load one log, counting in `progress`, and store the result or the error in `log_to_load`. Blocking."""
+        try:
+            log_to_load.log = self._open_log(log_to_load, self, progress)
+        except CorruptRecord as corruption:
+            log_to_load.corruption = corruption
+        except StorageError as error:
+            if isinstance(error, StorageFailure) and isinstance(error.os_error, DiskFull):
+                log_to_load.corruption = NoSpaceForRecovery(str(error))
+            else:
+                log_to_load.failure = error
+        except OSError as error:
+            log_to_load.failure = to_storage_failure("load", error, log_to_load.path)
+        if (reason := log_to_load.corruption) is not None:
+            event = "waits for disk space" if isinstance(reason, NoSpaceForRecovery) else "is damaged and stays offline"
+            logger.error("log %s partition=%s reason=%s", event, log_to_load.tp, reason)
 
     def add_worker(self) -> LoadProgress:
         """Register a worker thread and return the progress tracker to pass to `run_worker`."""

@@ -53,6 +53,8 @@ class OfflineLog(NamedTuple):
     reason: str
     checkpoints: Mapping[str, int]
     """Its offset in each checkpoint file, by file name."""
+    needed_bytes: int | None = None
+    """The free space with which loading is retried, or None if space would not help."""
 
 
 class LogDir:

@@ -44,7 +44,13 @@ from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpoi
 from odradek.storage.dirs.renames import LogRenamer
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCheckpoint, InconsistentTopicId, StorageError, StorageFailure
+from odradek.storage.errors import (
+    CorruptCheckpoint,
+    InconsistentTopicId,
+    NoSpaceForRecovery,
+    StorageError,
+    StorageFailure,
+)
 from odradek.storage.log.deletion_queue import remove_log_files, unlink_files
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.partition_log import PartitionLog
@@ -285,9 +291,7 @@ class LogManager:
     def _register_loaded_logs(self, loader: LogDirLoader) -> None:
         for log_to_load in loader.logs_to_load:
             if log_to_load.log is None:
-                tp, files = log_to_load.tp, (loader.recovery_points, loader.log_start_offsets, loader.high_watermarks)
-                entries = {name: file[tp] for name, file in zip(CHECKPOINT_FILES, files, strict=False) if tp in file}
-                loader.log_dir.offline_logs[tp] = OfflineLog(log_to_load.path, log_to_load.corruption, entries)
+                self._register_offline_log(log_to_load, loader)
                 continue
             if loader.recovery_points.get(log_to_load.tp, 0) > log_to_load.log.log_end_offset:
                 loader.has_stale_recovery_points = True
@@ -297,6 +301,57 @@ class LogManager:
                 self._register_current_log(log_to_load.tp, log_to_load.log, loader)
         loader.log_dir.mark_loaded(DATA_LOGS)
         loader.drop_log_references()
+
+    def _register_offline_log(self, log_to_load: LogToLoad, loader: LogDirLoader) -> None:
+        tp, files = log_to_load.tp, (loader.recovery_points, loader.log_start_offsets, loader.high_watermarks)
+        entries = {name: file[tp] for name, file in zip(CHECKPOINT_FILES, files, strict=False) if tp in file}
+        error = log_to_load.corruption
+        needed = error.needed_bytes if isinstance(error, NoSpaceForRecovery) and not log_to_load.is_future else None
+        loader.log_dir.offline_logs[tp] = OfflineLog(log_to_load.path, str(error), entries, needed)
+
+    def is_recovery_postponed(self, tp: TopicPartition) -> bool:
+        """Return whether a log waits for disk space to be recovered.
+
+        Args:
+            tp: The partition.
+        """
+        return any((log := log_dir.offline_logs.get(tp)) and log.needed_bytes is not None for log_dir in self.dirs)
+
+    def retry_recovery(self, tp: TopicPartition, on_failure: Callable[[StorageFailure], None]) -> bool:
+        """Load a log that lacked disk space at startup, if there is space now. Blocking; may run in any thread.
+
+        Args:
+            tp: A partition without a loaded log.
+            on_failure: Receives an I/O error.
+
+        Returns:
+            Whether the partition has a log on disk, so that none may be created.
+        """
+        loaders = [loader for loader in self.loaders if tp in loader.log_dir.offline_logs]
+        for loader in loaders:
+            try:
+                log = loader.log_dir.disk.run_unless_stalled(partial(self._load_again, tp, loader), lambda log: None)
+            except StorageFailure as failure:
+                on_failure(failure)
+                continue
+            if log is not None:
+                self._register_current_log(tp, log, loader)
+                del loader.log_dir.offline_logs[tp]
+        return bool(loaders)
+
+    def _load_again(self, tp: TopicPartition, loader: LogDirLoader) -> PartitionLog | None:
+        log_dir, offline = loader.log_dir, loader.log_dir.offline_logs[tp]
+        if offline.needed_bytes is None or not log_dir.is_online or log_dir.disk.is_full:
+            return None
+        if log_dir.disk_space().usable_bytes < offline.needed_bytes:
+            return None
+        log_to_load = LogToLoad(offline.path, tp, is_future=False)
+        loader.load(log_to_load, LoadProgress())
+        if log_to_load.failure is not None:
+            raise log_to_load.failure
+        if log_to_load.log is None:
+            self._register_offline_log(log_to_load, loader)
+        return log_to_load.log
 
     def _resume_deletions(self) -> None:
         """Schedule deletions interrupted by the last shutdown, unless a directory is offline.

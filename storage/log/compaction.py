@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.output import remove_cleaned
-from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task
+from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task, is_cleanable
 from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
 from odradek.storage.errors import CheckPending
 from odradek.storage.log.integrity import ensure_trusted
@@ -37,12 +37,15 @@ class LogCompaction:
         Raises:
             StorageFailure: An I/O error occurred.
         """
-        # With a damaged transaction index, the cleaner would delete committed records.
-        if not ensure_trusted(self._state, [segment for segment in self._state.segments if segment.txn_index.size]):
-            raise CheckPending(self._state.path)
-        return self._state.with_storage_errors(
-            "compute the dirty range of", lambda: compute_dirty_range(self._state, checkpoint, now_ms)
+        state = self._state
+        dirty_range = state.with_storage_errors(
+            "compute the dirty range of", lambda: compute_dirty_range(state, checkpoint, now_ms)
         )
+        # With a damaged or missing transaction index, the cleaner would delete committed records.
+        needs_all = state.stats.had_transactions and is_cleanable(dirty_range, state.config)
+        if not ensure_trusted(state, [segment for segment in state.segments if needs_all or segment.txn_index.size]):
+            raise CheckPending(state.path)
+        return dirty_range
 
     def create_task(
         self, dirty_range: DirtyRange, *, now_ms: int, cleaner_config: CleanerConfig

@@ -133,7 +133,7 @@ class CopyStep:
             try:
                 self.is_check_complete = not self.check.run_step()
             except StorageFailure as failure:
-                if not isinstance(failure.__cause__, FileNotFoundError):
+                if not isinstance(failure.os_error, FileNotFoundError):
                     raise
                 raise CorruptRecord(str(failure)) from failure  # retention deleted the segment; the move is retried
         if self._data is None:

@@ -10,12 +10,14 @@ See docs/design/adr/0020-non-destructive-recovery.md.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptSnapshot, StorageFailure
+from odradek.storage.errors import CorruptSnapshot, DiskFull, StorageFailure
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
 from odradek.storage.segment.damage import (
@@ -61,12 +63,21 @@ class SegmentCheck:
         self._log = LogFile(state.fs, segment.log.path, segment.log.size)
         self._end_offset = min(state.segment_end_offset(segment), segment.base_offset + MAX_RELATIVE_OFFSET + 1)
         self._expects_no_gap = expects_no_gap or bool(segment.damage)
-        self._index_builder = IndexBuilder(segment.offset_index, segment.time_index, segment.index_interval_bytes)
+        self._index_builder = self._create_index_builder()
+        previous = state.segments.floor(segment.base_offset - 1)
+        self._txns_at_start = () if previous is None else previous.open_txns
+        self._txns_at_end: tuple[tuple[int, int], ...] | None = None
+        self._new_txn_index_path = f"{segment.txn_index.path}.{id(self):x}.tmp"  # checks may run concurrently
+        self._writes: deque[Callable[[], None]] = deque()  # filled at the end of the scan
+        self._restored_count = 0
         self._damage: list[DamagedRange] = []
         self._has_valid_indexes = False
-        self._corrected_txns: list[AbortedTxn] | None = None
+        self._new_txn_index: bytes | None = None
         self._progress = LoadProgress()
         self._steps = self._run()
+
+    def _create_index_builder(self) -> IndexBuilder:
+        return IndexBuilder(self._segment.offset_index, self._segment.time_index, self._segment.index_interval_bytes)
 
     @property
     def checked_bytes(self) -> int:
@@ -78,26 +89,40 @@ class SegmentCheck:
         return not self._state.is_closed and self._snapshot.is_valid(self._state)
 
     def run_step(self) -> bool:
-        """Check about 1 MiB and return whether more remains. Blocks, writes nothing, and may run in any thread.
+        """Check about 1 MiB or write one correction, and return whether more remains. Blocks; may run in any thread.
+
+        Call `is_valid` before each step, because the scan of a file that was replaced must not lead to a write.
 
         Raises:
-            StorageFailure: A read failed.
+            StorageFailure: I/O failed. The step may be retried.
         """
         try:
-            return next(self._steps, False)
+            if self._writes:
+                self._writes[0]()
+                self._writes.popleft()
+            elif next(self._steps, False):
+                return True
+            return bool(self._writes)
         except OSError as error:
+            if not self._writes:  # the error has ended the generator
+                self._damage, self._index_builder, self._steps = [], self._create_index_builder(), self._run()
             raise StorageFailure(f"cannot check {self._log.path}: {error}", self._log.path) from error
         finally:
             self._log.close()
 
     def _run(self) -> Iterator[bool]:
         base_offset, stored = self._segment.base_offset, self._read(TXN_INDEX_SUFFIX)
-        txns = create_txn_checker(self._state.fs, self._snapshot.path, base_offset, decode_aborted_txns(stored))
+        txns = create_txn_checker(
+            self._state.fs, self._snapshot.path, base_offset, decode_aborted_txns(stored), self._txns_at_start
+        )
+        writes: list[Callable[[], None]] = []
 
         def on_damage(damage: DamagedRange) -> bool:
             self._damage.append(damage)
             if damage.restored is None:
                 txns.on_damage(damage.first_offset, damage.end_offset or 0)
+            else:
+                writes.append(partial(self._restore, damage, self._log.read(damage.position, _RESTORED_BYTES)))
             return True
 
         items = self._verify_indexes(iter_segment(self._log, base_offset, self._end_offset))
@@ -108,8 +133,24 @@ class SegmentCheck:
         is_gap_damage = (self._expects_no_gap or not self._has_valid_indexes) and not self._state.config.is_compact
         if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
-        if encode_aborted_txns(txns.entries()) != stored:
-            self._corrected_txns = txns.entries()
+        if any(_is_loss(damage) for damage in self._damage):
+            writes.append(self._mark_damaged)
+        self._txns_at_end, content = txns.ongoing(), encode_aborted_txns(txns.entries())
+        if content != stored:
+            self._new_txn_index = content
+            writes.append(partial(self._state.fs.write_file, self._new_txn_index_path, content))
+        self._writes.extend(writes)
+
+    def _restore(self, damage: DamagedRange, scanned: bytes) -> None:
+        # The bytes differ if another check has restored them, or if compaction has just replaced the file.
+        if self._log.read(damage.position, _RESTORED_BYTES) == scanned:
+            restore_batch(self._state, self._log, damage)
+            self._restored_count += 1
+
+    def _mark_damaged(self) -> None:
+        if self._state.fs.exists(self._log.path):  # do not recreate the directory of a deleted log
+            with suppress(DiskFull):  # retention may be waiting for this check; the next one finds the damage again
+                mark_damaged(self._state.fs, self._snapshot.path, self._segment.base_offset)
 
     def _read(self, extension: str) -> bytes:
         try:
@@ -142,7 +183,7 @@ class SegmentCheck:
         self._has_valid_indexes = is_valid and is_complete
 
     def apply(self) -> None:
-        """Record the result of the completed steps. Blocks on disk I/O only if something is damaged.
+        """Record the result of the completed steps. Replaces damaged indexes, but never fsyncs.
 
         Raises:
             StorageFailure: A write failed.
@@ -152,16 +193,17 @@ class SegmentCheck:
 
     def _apply(self) -> None:
         state, segment = self._state, self._segment
-        for damage in self._damage:
-            if damage.restored is not None:
-                restore_batch(state, segment, damage)
         record_damage(state, segment, [damage for damage in self._damage if damage.restored is None])
         if not self._has_valid_indexes:
             logger.warning("rebuilding indexes path=%s reason=they do not match the batches", segment.log.path)
             segment.finish_index_rebuild(self._index_builder)
             state.unsynced_files += segment.file_paths()
-        if self._corrected_txns is not None:
-            correct_txn_index(state, segment, self._corrected_txns)
+        if self._new_txn_index is not None:
+            logger.warning("rebuilt index path=%s reason=it does not match the batches", segment.txn_index.path)
+            segment.txn_index.replace_with_file(self._new_txn_index_path, len(self._new_txn_index))
+            state.is_dir_dirty = True
+        state.stats.restored_batches += self._restored_count
+        segment.open_txns = None if segment.damage else self._txns_at_end
         if self._damage or not self._has_valid_indexes:
             state.position_cache.clear()
             state.segments.mark_used(segment)
@@ -174,6 +216,14 @@ class SegmentCheck:
             pass
         self.apply()
 
+    def run_unless_damaged(self) -> bool:
+        """Like `run`, but return False instead of making a correction that needs an fsync."""
+        while self.run_step():
+            if self._writes:
+                return False
+        self.apply()
+        return True
+
 
 def ensure_trusted(state: LogState, segments: Iterable[LogSegment]) -> bool:
     """Return whether all `segments` are trusted. If not, a background check has been requested; try again after it."""
@@ -182,23 +232,38 @@ def ensure_trusted(state: LogState, segments: Iterable[LogSegment]) -> bool:
         if segment.is_trusted:
             continue
         inline_bytes += segment.size
-        if request_check is None or inline_bytes <= MAX_INLINE_CHECK_BYTES:
+        if request_check is None:
             SegmentCheck(state, segment).run()
-        else:
+        elif (
+            segment.is_check_requested
+            or inline_bytes > MAX_INLINE_CHECK_BYTES
+            or not SegmentCheck(state, segment).run_unless_damaged()
+        ):
             segment.is_check_requested, is_trusted = True, False
             request_check(state.tp)
     return is_trusted
 
 
 def create_txn_checker(
-    fs: FileSystem, directory: str, base_offset: int, stored: Sequence[AbortedTxn]
+    fs: FileSystem,
+    directory: str,
+    base_offset: int,
+    stored: Sequence[AbortedTxn],
+    open_txns: Sequence[tuple[int, int]] | None = None,
 ) -> TxnIndexChecker:
-    """Return a checker that starts from the producer snapshot at `base_offset`, if there is a valid one."""
-    producers = []
+    """Return a checker that starts from the producer snapshot and the previous segment's `open_txns`, if they exist."""
+    producers = open_txns
     if base_offset:
         with suppress(FileNotFoundError, CorruptSnapshot):
             entries = decode_snapshot(fs.read_file(snapshot_path(directory, base_offset)))
             producers = [(entry.producer_id, entry.current_txn_first_offset) for entry in entries]
+            if open_txns is not None:  # a snapshot still lists the transactions that compaction has removed
+                remaining = dict(open_txns)
+                producers = [
+                    (producer_id, offset if offset < 0 else max(offset, remaining[producer_id]))
+                    for producer_id, offset in producers
+                    if offset < 0 or producer_id in remaining
+                ]
     return TxnIndexChecker(base_offset, stored, producers)
 
 
@@ -209,28 +274,26 @@ def correct_txn_index(state: LogState, segment: LogSegment, entries: Sequence[Ab
         state.is_dir_dirty = True
 
 
-def restore_batch(state: LogState, segment: LogSegment, damage: DamagedRange) -> None:
+def restore_batch(state: LogState, log: LogFile, damage: DamagedRange) -> None:
     """Overwrite the wrong bytes of a batch whose content is known, after saving them."""
     assert damage.restored is not None
     data, position = damage.restored.data()[:_RESTORED_BYTES], damage.position
-    if segment.log.read(position, len(data)) == bytes(data):
-        return  # a concurrent check has restored it
-    quarantine(state.fs, segment.log.path, position, position + len(data), max_bytes=state.config.quarantine_bytes)
-    file = segment.log.open()
+    file = log.open()
+    quarantine(state.fs, log.path, position, position + len(data), max_bytes=state.config.quarantine_bytes)
     file.write_at(data, position)
     file.sync()
-    logger.error("restored damaged batch path=%s %s", segment.log.path, damage.describe())
-    state.stats.restored_batches += 1
+    logger.error("restored damaged batch path=%s %s", log.path, damage.describe())
+
+
+def _is_loss(damage: DamagedRange) -> bool:
+    return damage.restored is None and (damage.reason != UNUSED_SPACE or damage.first_offset != damage.end_offset)
 
 
 def record_damage(state: LogState, segment: LogSegment, ranges: Sequence[DamagedRange]) -> None:
     """Make reads skip `ranges`, which are all of the segment's, and report them."""
     segment.log.holes = tuple([(damage.position, damage.end_position) for damage in ranges if damage.size])
-    segment.damage = tuple(
-        [damage for damage in ranges if damage.reason != UNUSED_SPACE or damage.first_offset != damage.end_offset]
-    )
+    segment.damage = tuple([damage for damage in ranges if _is_loss(damage)])
     if segment.damage:
         state.stats.damaged_partitions.add(state.tp)
         for damage in segment.damage[:_MAX_LOGGED_RANGES]:
             logger.error("log is damaged partition=%s path=%s %s", state.tp, segment.log.path, damage.describe())
-        mark_damaged(state.fs, state.path, segment.base_offset)

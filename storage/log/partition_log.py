@@ -167,6 +167,7 @@ class PartitionLog:
             load_log(state, parameters, progress or local_progress)
             state.topic_id = initialize_topic_id(state, topic_id)
         except OSError as error:
+            state.reset()
             raise StorageFailure(f"cannot load {path}: {error}", path) from error
         except CorruptRecord:
             state.reset()

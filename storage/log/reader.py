@@ -146,11 +146,12 @@ class LogReader:
     def aborted_transactions_for_fetch(self, start_offset: int, fetch_slice: FetchSlice) -> list[tuple[int, int]]:
         """Return (producer ID, first offset) of each aborted transaction that overlaps a slice.
 
-        Finding the slice's end offset can cost a read, so it is skipped if the transaction indexes are empty.
+        Finding the slice's end offset can cost a read, so it is skipped if no transaction can be aborted.
         """
-        segments = self._state.segments
+        segments, had_transactions = self._state.segments, self._state.stats.had_transactions
         if fetch_slice.region is None or not any(
-            candidate.txn_index.size for candidate in segments.from_offset(start_offset)
+            candidate.txn_index.size or (had_transactions and not candidate.is_trusted)
+            for candidate in segments.from_offset(start_offset)
         ):
             return []
         segment = segments.floor(fetch_slice.segment_base_offset)
@@ -167,10 +168,15 @@ class LogReader:
 
     def aborted_transactions(self, start_offset: int, upper_bound: int) -> list[tuple[int, int]]:
         """Return (producer ID, first offset) of aborted transactions in [start_offset, upper_bound)."""
-        aborted = []
-        for segment in self._state.segments.from_offset(start_offset):
-            if not segment.is_trusted and segment.txn_index.size and not ensure_trusted(self._state, [segment]):
+        state, aborted = self._state, []
+        may_be_open = True  # a transaction of the range may continue in the next segment
+        for segment in state.segments.from_offset(start_offset):
+            may_be_open = may_be_open or segment.base_offset < upper_bound
+            needs_check = segment.txn_index.size > 0 or (may_be_open and state.stats.had_transactions)
+            if needs_check and not segment.is_trusted and not ensure_trusted(state, [segment]):
                 raise CheckPending(segment.txn_index.path)
+            if may_be_open and segment.open_txns is not None:
+                may_be_open = any(first_offset < upper_bound for _, first_offset in segment.open_txns)
             transactions, is_complete = segment.txn_index.collect_aborted(start_offset, upper_bound)
             aborted += [(txn.first_offset, txn.producer_id) for txn in transactions]
             if is_complete:

@@ -6,7 +6,6 @@ write leaves or has nothing intact after it. Truncated bytes are first saved to 
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -15,7 +14,7 @@ from typing import NamedTuple
 from odradek.config.views import LONG_MAX
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.errors import RecordsError
-from odradek.storage.errors import CorruptRecord
+from odradek.storage.errors import SPACE_ERRNOS, CorruptRecord, NoSpaceForRecovery
 from odradek.storage.log.integrity import record_damage, restore_batch
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.damage import (
@@ -94,7 +93,9 @@ class SegmentRecovery:
             segment, on_batch, progress, latest_epoch=latest_epoch, items=items, on_damage=self._on_damage
         )
         next_offset = max([result.next_offset, *[damage.end_offset or 0 for damage in self._kept]])
-        expects_no_gap = segment.base_offset in evidence.damaged_segments and not state.config.is_compact
+        expects_no_gap = not state.config.is_compact and (
+            segment.base_offset in evidence.damaged_segments or self._may_have_lost_marker()
+        )
         if segment is state.segments.active and next_offset < evidence.min_end_offset:
             self._keep(DamagedRange(segment.size, 0, next_offset, evidence.likely_end_offset, MISSING_BATCHES))
             next_offset = evidence.likely_end_offset
@@ -103,8 +104,19 @@ class SegmentRecovery:
         if self._kept:
             segment.log.open().sync()  # the next startup regards all of a damaged segment as flushed
         record_damage(state, segment, self._kept)
+        if segment.damage:
+            mark_damaged(state.fs, state.path, segment.base_offset)
         segment.is_trusted = True
         return result._replace(next_offset=next_offset)
+
+    def _may_have_lost_marker(self) -> bool:
+        """A crash can lose a rolled segment's last batches but keep later ones, whose commit would expose an abort."""
+        state = self._state
+        return (
+            not self._is_flushed
+            and any(entry.has_ongoing_transaction for entry in state.producers.producers.values())
+            and any(segment.size for segment in state.segments.from_offset(self._segment.base_offset)[1:])
+        )
 
     def _on_damage(self, damage: DamagedRange) -> bool:
         """Return True to keep the range, or prepare the truncation and return False."""
@@ -119,7 +131,8 @@ class SegmentRecovery:
             self._save_truncated_data(damage)
             return False
         if damage.restored is not None:
-            restore_batch(self._state, self._segment, damage)
+            restore_batch(self._state, self._segment.log, damage)
+            self._state.stats.restored_batches += 1
         elif damage.end_offset is None:
             self._keep(damage._replace(end_offset=self._find_log_end(damage)))
         else:
@@ -170,10 +183,10 @@ class SegmentRecovery:
             try:
                 path = quarantine(state.fs, log.path, damage.position, end, max_bytes=state.config.quarantine_bytes)
             except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                if error.errno not in SPACE_ERRNOS:
                     raise
-                raise CorruptRecord(
-                    f"no space to save the end of the log: path={log.path} {damage.describe()}"
+                raise NoSpaceForRecovery(
+                    f"no space to save the end of the log: path={log.path} {damage.describe()}", end - damage.position
                 ) from error
             logger.warning("saved unflushed data path=%s copy=%s %s", log.path, path, damage.describe())
         if damage.first_offset != self._end_offset:

@@ -291,6 +291,8 @@ class _Scanner:
         neighbour = previous
         if following is not None and previous < epoch == following.leader_epoch:
             return epoch  # two batches outweigh the checkpoint that `limit` comes from
+        if following is not None and 0 <= epoch <= following.leader_epoch < previous:
+            return epoch  # the epochs started again, as in a log that was copied from another cluster
         if following is not None and max(previous, 0) <= following.leader_epoch <= limit:
             third = self._batch_after(following)
             if (third is None or third.leader_epoch != epoch) and self._has_valid_crc(following):

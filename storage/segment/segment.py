@@ -143,6 +143,7 @@ class LogSegment:
         "log",
         "offset_index",
         "offset_of_largest_timestamp",
+        "open_txns",
         "page_cache_position",
         "rolling_timestamp",
         "time_index",
@@ -178,6 +179,8 @@ class LogSegment:
         self.is_trusted = True  # this process has written or scanned the segment
         self.is_checked = False  # a SegmentCheck has completed
         self.is_check_requested = False
+        # (producer ID, first offset) of the transactions that continue in the next segment; None if unknown.
+        self.open_txns: tuple[tuple[int, int], ...] | None = None
         index_bytes = config.segment_index_bytes
         self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _preallocation_from_config(config), queue)
         self.offset_index = OffsetIndex(fs, self._path(INDEX_SUFFIX), base_offset, index_bytes)

@@ -19,12 +19,15 @@ class TxnIndexChecker:
     Args:
         base_offset: Base offset of the segment.
         stored: The entries of the index.
-        producers: (producer ID, first offset of its ongoing transaction or -1) at the base offset, as far as known.
+        producers: (producer ID, first offset of its ongoing transaction or -1) at the base offset, or None if unknown.
     """
 
-    def __init__(self, base_offset: int, stored: Sequence[AbortedTxn], producers: Iterable[tuple[int, int]]) -> None:
+    def __init__(
+        self, base_offset: int, stored: Sequence[AbortedTxn], producers: Iterable[tuple[int, int]] | None
+    ) -> None:
+        self._is_start_known = producers is not None
         self._unmatched = {(txn.producer_id, txn.last_offset): txn for txn in stored}
-        ordered = sorted(producers, key=lambda producer: producer[1])
+        ordered = sorted(producers or (), key=lambda producer: producer[1])
         self._ongoing = {producer_id: offset for producer_id, offset in ordered if offset >= 0}  # ascending
         self._min_first_offsets = {producer_id: base_offset for producer_id, offset in ordered if offset < 0}
         self._entries: list[AbortedTxn] = []
@@ -66,6 +69,10 @@ class TxnIndexChecker:
         lost = [key for key in self._unmatched if first_offset <= key[1] < end_offset]
         self._entries += [self._unmatched.pop(key) for key in lost]
         self._ongoing.clear()
+
+    def ongoing(self) -> tuple[tuple[int, int], ...] | None:
+        """Return (producer ID, first offset) of the transactions that have no marker so far, or None if unknown."""
+        return tuple(self._ongoing.items()) if self._is_start_known else None
 
     def entries(self) -> list[AbortedTxn]:
         """Return the correct entries. One without a marker is kept unless a marker also lacks its entry."""

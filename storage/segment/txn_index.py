@@ -181,11 +181,15 @@ class TransactionIndex:
         data = encode_aborted_txns(transactions)
         if self.read_bytes() == data:
             return False
-        self.close()
         self._fs.write_file(self.path + CLEANED_SUFFIX, data)
-        self._fs.rename(self.path + CLEANED_SUFFIX, self.path)
-        self.size = len(data)
+        self.replace_with_file(self.path + CLEANED_SUFFIX, len(data))
         return True
+
+    def replace_with_file(self, path: str, size_bytes: int) -> None:
+        """Rename the fsynced file at `path`, of `size_bytes`, over the index. The caller must fsync the directory."""
+        self.close()
+        self._fs.rename(path, self.path)
+        self.size = size_bytes
 
     def prepare_flush(self) -> File | None:
         """Return the open file to fsync, or None if there is none."""

@@ -1,13 +1,17 @@
 """A broker keeps, serves and reports what is left of damaged logs."""
 
+import sys
+from contextlib import closing
+
 import pytest
 
 from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
+from tests.support.injected_disk import InjectedDisk
 from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import eventually
+from tests.support.raw_client import RawClient, eventually
 from tests.support.transactional_producer import RawProducer, wait_for_markers
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")
@@ -96,7 +100,8 @@ def test_damaged_group_name_in_a_sealed_segment_is_reported(broker, has_valid_cr
         assert has_valid_crc or fetch_committed(client, "readers", "t")[0] == 2
 
 
-def test_aborted_records_and_offsets_stay_hidden(broker):
+@pytest.mark.parametrize("is_index_deleted", [False, True])
+def test_aborted_records_and_offsets_stay_hidden(broker, is_index_deleted):
     with start(broker) as client:
         client.create_topic("t")
         commit(client, "aborted", "t", 1)
@@ -115,7 +120,7 @@ def test_aborted_records_and_offsets_stay_hidden(broker):
     path.write_bytes(content[: positions[2]] + b"\xff" * 78 + content[positions[3] :])
     path, _ = active_segment(broker, "t")
     seal(path)
-    flip_bits(path.with_suffix(".txnindex"), 9)
+    path.with_suffix(".txnindex").unlink() if is_index_deleted else flip_bits(path.with_suffix(".txnindex"), 9)
     broker.properties["odradek.log.scrub.bytes.per.second"] = "0"
     with start(broker, "t") as client:
         assert [fetch_committed(client, group, "t")[0] for group in ("aborted", "committed")] == [1, 9]
@@ -150,3 +155,54 @@ def test_damage_affects_only_its_partition(broker):
         client.request("delete_topics", 4, topic_names=["no-end"], timeout_ms=10_000)
         client.create_topic("no-end")
         assert client.end_offset("no-end") == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="patches Odradek through /proc")
+@pytest.mark.parametrize("tail", [b"torn", b""], ids=["quarantine", "indexes"])
+def test_recovery_that_lacks_space_completes_without_a_restart(broker, tmp_path, tail):
+    disk = InjectedDisk(tmp_path / "disk")
+    disk.attach(broker)
+    broker.data_directory = disk.path / "data"
+    broker.properties |= {"log.dirs": str(broker.data_directory), "metadata.log.dir": str(tmp_path / "metadata")}
+    with start(broker) as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("a"))
+        commit(client, "g", "t", 1)
+    broker.kill()
+    for topic in ("t", OFFSETS):
+        with active_segment(broker, topic)[0].open("ab") as file:
+            file.write(tail)
+    disk.fill()
+    with start(broker) as client:
+        assert client.fetch("t", 0).error_code == KAFKA_STORAGE_ERROR
+        disk.free()
+        eventually(lambda: client.fetch("t", 0).error_code == 0, what="the recovery")
+        client.append("t", batches.from_values("b"))
+        assert (fetch_record_values(client, "t"), fetch_committed(client, "g", "t")[0]) == ([b"a", b"b"], 1)
+    assert b"".join(path.read_bytes() for path in partition_dir(broker, "t").glob("quarantine/*")) == tail
+    assert "is damaged" not in broker.http_get("/status.json")
+
+
+@pytest.mark.jvm
+def test_kafka_ignores_the_quarantine(broker, tmp_path):
+    with start(broker) as client:
+        client.create_topic("t")
+        for value in "abc":
+            client.append("t", batches.from_values(value))
+    broker.kill()
+    flip_bits(active_segment(broker, "t")[0], 67)
+    for topic in ("t", "__cluster_metadata"):
+        with active_segment(broker, topic)[0].open("ab") as file:
+            file.write(b"torn")
+    start(broker, "t").close()
+    broker.stop()
+    files = set(broker.data_directory.glob("*/quarantine/*"))
+    assert len(files) == 3  # two tails and a damage marker
+    with closing(KafkaProcess(tmp_path)) as kafka:
+        kafka.start()
+        with RawClient((kafka.host, kafka.port)) as client:
+            client.wait_for_topic("t", 1)
+            assert client.append("t", batches.from_values("d")) == 3
+            records = batches.parse_records(client.fetch_all("t", offset=1))
+    assert [record.value for record in records] == [b"b", b"c", b"d"]
+    assert set(broker.data_directory.glob("*/quarantine/*")) == files

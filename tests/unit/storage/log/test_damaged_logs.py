@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import LogConfig
-from odradek.storage.errors import CheckPending, CorruptRecord
+from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.stats import StorageStats
@@ -193,6 +193,43 @@ def test_move_copies_every_batch_or_fails(open_log, original, file, fs, clock, r
         assert read_all(future) == original
 
 
+def test_segment_deleted_during_a_move_is_no_disk_failure(open_log, original, file, fs, clock, rng, tmp_path):
+    future = PartitionLog.open(fs, clock, rng, str(tmp_path / "future"), TP, LogConfig())
+    step = LogCopier(open_log(clean=True, **FLUSHED, **CONFIG), future).plan(1 << 20)
+    file(0).unlink()
+    with pytest.raises(CorruptRecord):
+        step.run_chunk()
+
+
+@pytest.mark.parametrize(("operation", "suffix"), [("open", ".log"), ("write", ".saved")])
+def test_only_the_retriable_steps_of_a_check_fsync(open_log, original, file, fs, tmp_path, operation, suffix):
+    flip_bits(flip_bits(file(10), LENGTH), 4 * SIZE + VALUE)
+    stats = StorageStats()
+    stats.request_check = lambda tp: None
+    log = open_log(clean=True, stats=stats, **FLUSHED, **CONFIG)
+    assert not log.read(10, max_bytes=1, max_offset=25, min_one_batch=True).size
+    check = next(log.plan_checks(lambda segment: segment.is_check_requested))
+    fs.inject_fault(operation, tmp_path, suffix, code=errno.EMFILE)
+    with pytest.raises(StorageFailure):
+        check.run()
+    fs.faults.clear()
+    while check.run_step():
+        pass
+    fs.inject_fault("sync", tmp_path, "")
+    check.apply()
+    fs.faults.clear()
+    assert_only_lost(log, 14)
+
+
+def test_check_does_not_correct_a_file_that_was_replaced(open_log, original, file):
+    flip_bits(file(0), LENGTH)
+    check = next(open_log(clean=True, **FLUSHED, **CONFIG).plan_checks(lambda segment: True))
+    assert check.run_step()
+    file(0).write_bytes(original[SIZE : 10 * SIZE])
+    check.run_step()
+    assert file(0).read_bytes() == original[SIZE : 10 * SIZE]
+
+
 def test_scheduled_delivery_continues_after_damage(open_scheduled_log, original, file):
     flip_bits(file(20), SIZE + 36)  # the max timestamp
     log = open_scheduled_log(clean=True, delivery_clock_uncertainty_ms=0, **FLUSHED, **CONFIG)
@@ -259,3 +296,61 @@ def test_fetch_and_compaction_wait_for_the_check_of_a_large_segment(open_log):
             operation()
     next(log.plan_checks(lambda segment: segment.is_check_requested)).run()
     assert (aborted_at(log, 2), requests) == ([(8, 2)], [TP, TP])
+
+
+@pytest.mark.parametrize("has_snapshots", [True, False])
+@pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["deleted", "emptied"])
+@pytest.mark.parametrize("reader", ["fetch", "cleaner"])
+def test_lost_transaction_index_is_rebuilt_before_use(open_log, file, has_snapshots, lose, reader):
+    log = open_log()
+    append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
+    for offset in (1, 2, 3, 4):
+        log.roll()
+        append_marker(log, 8, is_abort=True) if offset == 2 else append(log)
+    log.close()
+    content = file(2, "txnindex").read_bytes()
+    lose(file(2, "txnindex"))
+    for offset in () if has_snapshots else (1, 2):
+        file(offset, "snapshot").unlink()
+    log = open_log(clean=True, high_watermark=5)
+    if reader == "fetch":
+        assert aborted_at(log, 0) == [(8, 0)]
+    else:
+        log.compaction.compute_dirty_range(None, NOW)
+    assert file(2, "txnindex").read_bytes() == content
+
+
+@pytest.mark.parametrize("had_transactions", [True, False])
+def test_read_committed_checks_only_the_segments_that_it_needs(open_log, original, had_transactions):
+    stats = StorageStats()
+    stats.had_transactions = had_transactions
+    log = open_log(clean=True, stats=stats, **FLUSHED, **CONFIG)
+    assert aborted_at(log, 0) == []
+    assert len(list(log.plan_checks(lambda segment: segment.is_checked))) == had_transactions
+
+
+def test_abort_marker_lost_in_a_crash_between_segments_exposes_nothing(open_log, file):
+    log = open_log()
+    for sequence, is_abort in enumerate((True, False)):
+        append(log, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+        append_marker(log, 8, is_abort=is_abort)
+        log.roll()
+    log.close_without_flush()
+    file(0).write_bytes(file(0).read_bytes()[:-78])
+    log = open_log()
+    assert [aborted_at(log, offset) for offset in (0, 2)] == [[(8, 0)], []]
+
+
+def test_transaction_that_compaction_removed_needs_no_index_entry(open_log, file):
+    log = open_log()
+    append(log)
+    append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
+    log.roll()
+    append_marker(log, 8, is_abort=True)
+    log.roll()
+    log.close()
+    file(0).write_bytes(file(0).read_bytes()[:SIZE])
+    file(2, "txnindex").unlink()
+    for check in open_log(clean=True).plan_checks(lambda segment: True):
+        check.run()
+    assert not file(2, "txnindex").exists()

@@ -88,3 +88,9 @@ def test_the_quarantine_is_bounded_but_keeps_the_newest_copy_and_originals(fs, t
     assert save(2, 4, max_bytes=2) == [b"9", b"01", b"23"]
     assert save(4, 6, max_bytes=2) == [b"9", b"23", b"45"]
     assert save(max_bytes=1) == [b"9", b"0123456789"]
+
+
+def test_leader_epochs_that_start_again_are_not_damage(scan):
+    epochs = enumerate((5, 5, 0, 0, 1))
+    log = [batches.from_values("v", base_offset=offset, partition_leader_epoch=epoch) for offset, epoch in epochs]
+    assert scan(b"".join(log), max_epoch=1) == (log, [])
