@@ -16,7 +16,6 @@ from functools import partial
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.descriptors import retry_transient_io
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.stalls import unless_stalled
@@ -66,6 +65,8 @@ class RetentionManager:
         self._checkpoints = checkpoints
         self._is_cleaning = is_cleaning
         self._renaming_logs: set[PartitionLog] = set()  # segments must be renamed oldest first
+        # Deletions that wait for space. The next check continues them, so that they do not delay other logs.
+        self._unfinished: dict[PartitionLog, SegmentDeletion] = {}
         # Written by run_once.
         self.last_run_duration_seconds = 0.0
         self.checked_count = 0  # logs checked by the current or most recent run
@@ -89,6 +90,7 @@ class RetentionManager:
         """Apply retention to every log, then unlink the files whose deletion delay has expired."""
         started_ns = self._clock.monotonic_ns()
         partitions = tuple(self._partitions)
+        self._unfinished = {log: deletion for log, deletion in self._unfinished.items() if not log.is_closed}
         self.checked_count, self.total_count = 0, len(partitions)
         for number, partition in enumerate(partitions, 1):
             await self.delete_old_segments(partition)
@@ -115,7 +117,7 @@ class RetentionManager:
                 not self._is_cleaning(log.tp)
                 and not log.disk.is_stalled
                 and log not in self._renaming_logs
-                and (deletion := log.delete_old_segments(self._clock.now_ms())) is not None
+                and (deletion := self._unfinished.pop(log, None) or log.delete_old_segments(self._clock.now_ms()))
             ):
                 partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
                 self._renaming_logs.add(log)
@@ -129,8 +131,9 @@ class RetentionManager:
 
     async def _rename(self, log: PartitionLog, deletion: SegmentDeletion) -> None:
         try:
-            await retry_transient_io(partial(self._executors.run_io, os.path.dirname(log.path), deletion.rename))
+            await self._executors.run_io(os.path.dirname(log.path), deletion.rename)
         except StorageFailure as failure:
+            self._unfinished[log] = deletion
             self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting
             raise
         finally:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
@@ -54,6 +54,7 @@ class DurabilityListener(Protocol):
         """Expose and acknowledge the records whose flush or direct write has completed."""
 
 
+T = TypeVar("T")
 P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
 
 
@@ -199,6 +200,28 @@ def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:
         future.set_exception(disk.unavailable_error())
     else:
         future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, future)
+
+
+async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T]) -> T:
+    """Await an operation for a Produce request, and count the request's memory against an isolated disk meanwhile.
+
+    Raises:
+        StorageFailure: The disk is slow and its share of request memory is used up. The operation was cancelled.
+    """
+    disk.waiting_bytes += request_bytes
+    try:
+        if disk.waiting_bytes <= disk.max_waiting_bytes:
+            return await operation
+        task = asyncio.ensure_future(operation)
+        try:
+            while not (await asyncio.wait([task], timeout=STALL_POLL_INTERVAL_S))[0]:
+                if _must_reject(disk):
+                    raise disk.unavailable_error()
+            return task.result()
+        finally:
+            task.cancel()
+    finally:
+        disk.waiting_bytes -= request_bytes
 
 
 def _on_backlog_written(future: asyncio.Future[None], unused: int) -> None:

@@ -22,6 +22,7 @@ from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import InvalidRecord
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
 from odradek.storage.types import TopicPartition
@@ -170,6 +171,7 @@ class TransactionVerifier:
         is_ending: Returns whether a transactional id has a commit or abort in progress.
         config: Returns the current verification config.
         monotonic_ms: Clock for the latency metric.
+        find_isolated_disk: Returns the disk that stores a transactional id's state, or None unless it is isolated.
         sleep: Sleeps for the retry backoff, in seconds.
     """
 
@@ -180,6 +182,7 @@ class TransactionVerifier:
         is_ending: Callable[[str], bool],
         config: Callable[[], VerificationConfig],
         monotonic_ms: Callable[[], float],
+        find_isolated_disk: Callable[[str], Disk | None],
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self._monotonic_ms = monotonic_ms
@@ -191,6 +194,7 @@ class TransactionVerifier:
         self._is_transaction_ending = is_ending
         self._get_config = config
         self._sleep = sleep
+        self.find_isolated_disk = find_isolated_disk
 
     def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
         """Check whether a batch could be the first one of a new transaction on a partition.

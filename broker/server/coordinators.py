@@ -11,6 +11,7 @@ from odradek.broker.coordinator.runtime.internal_topics import (
     GROUP_METADATA_TOPIC,
     TRANSACTION_STATE_TOPIC,
     InternalTopicCreator,
+    partition_for,
 )
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import TransactionMarkerSender
@@ -29,6 +30,7 @@ from odradek.config.builders import (
     build_transaction_config,
     build_verification_config,
 )
+from odradek.storage.env.disk import Disk
 
 COORDINATOR_EXECUTOR = "coordinators"
 """Name of the thread pool for large group assignments and for regex matching in the coordinators."""
@@ -71,6 +73,7 @@ class CoordinatorComponents:
             partitions=partitions,
             verify=self.transactions.verify,
             is_ending=self.transactions.is_ending,
+            find_isolated_disk=self._find_isolated_disk,
             config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_verification_config),
             monotonic_ms=runtime.scheduler.now_ms,
         )
@@ -131,6 +134,13 @@ class CoordinatorComponents:
         """Fail the coordinator requests that wait for a stalled or completely full disk."""
         self.groups.reject_blocked_requests(self._is_blocked)
         self.transactions.reject_blocked_requests(self._is_blocked)
+
+    def _find_isolated_disk(self, transactional_id: str) -> Disk | None:
+        topic = self._controller.image.topics_by_name.get(TRANSACTION_STATE_TOPIC)
+        if topic is None:
+            return None
+        partition = self._partitions.find((topic.name, partition_for(transactional_id, len(topic.partitions))))
+        return None if partition is None or partition.log.disk.queue is None else partition.log.disk
 
     def _is_blocked(self, topic: str, index: int) -> bool:
         partition = self._partitions.find((topic, index))

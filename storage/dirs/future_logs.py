@@ -15,6 +15,7 @@ if it finds no current log. If step 3 fails, `restore_retired_log` undoes step 1
 from __future__ import annotations
 
 import os.path
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ from odradek.storage.dirs.registry import FutureLog, LogRegistry
 from odradek.storage.dirs.renames import LogRenamer
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import LogClosed, StorageFailure
+from odradek.storage.log.deletion_queue import remove_log_files
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, partition_dir_name
 from odradek.storage.types import TopicPartition
@@ -65,10 +67,17 @@ class FutureLogManager:
         if current_log is None or self._registry.dir_by_partition.get(tp) is log_dir:
             raise LogClosed(str(tp))
         assert tp not in self._registry.future_logs, tp
+        if log_dir.disk.is_unresponsive:  # an abandoned creation may yet remove a directory with this partition's name
+            raise log_dir.disk.unavailable_error()
         self._sync_previous_drop(tp)
         path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
         log_dir.ensure_present()
-        log = self._log_factory.create_future_log(path, config, current_log)
+        try:
+            log = self._log_factory.create_future_log(path, config, current_log)
+        except StorageFailure:
+            with suppress(OSError):  # or startup would resume the rejected move
+                remove_log_files(self._fs, path)
+            raise
         future_log = FutureLog(self._fs, log, log_dir)
         self._registry.future_logs[tp] = future_log
         if (
@@ -86,6 +95,8 @@ class FutureLogManager:
             return
         if previous_dir.is_online:
             previous_dir.sync()
+            if self._renamer.deleted_logs.has_postponed_renames(previous_dir):
+                raise previous_dir.disk.unavailable_error()
         self._unsynced_drops.pop(tp, None)
 
     def drop_future_log(self, tp: TopicPartition, *, delay_ms: int) -> None:
@@ -113,7 +124,7 @@ class FutureLogManager:
 
     def restore_retired_log(self, tp: TopicPartition, retired: RetiredLog) -> None:
         """Undo `retire_current_log` if the directory is online. Raises StorageFailure if the rename fails."""
-        if retired.log_dir.is_online:
+        if retired.log_dir.is_online and not retired.log.is_closed:
             self._renamer.rename(retired.log, retired.log_dir, partition_dir_name(tp))
 
     def promote_future_log(self, tp: TopicPartition, retired: RetiredLog | None = None) -> PartitionLog:

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import logging
 import os.path
+from collections.abc import Callable
+from functools import partial
 
 from odradek.storage.dirs.loader import to_storage_failure
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.registry import LogRegistry
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.segment.names import DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX, suffixed_dir_name
+from odradek.storage.segment.names import DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, STRAY_DIR_SUFFIX, suffixed_dir_name
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -29,12 +31,33 @@ class LogDeletionQueue:
     The rename is made durable before any file is unlinked. Deleted segments of live logs have a separate queue.
     """
 
-    __slots__ = ("_fs", "_pending", "_unsynced_dirs")
+    __slots__ = ("_fs", "_pending", "_postponed_renames", "_unsynced_dirs")
 
     def __init__(self, fs: FileSystem) -> None:
         self._fs = fs
         self._pending: list[tuple[int, LogDir, str]] = []  # (monotonic due time, log directory, path)
         self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
+        self._postponed_renames: list[tuple[LogDir, str, str]] = []  # (log directory, path, target)
+
+    def postpone_rename(self, log_dir: LogDir, path: str, target: str) -> None:
+        """Let the purges retry a rename to `-delete` that found no space, and then remove the log."""
+        self._postponed_renames.append((log_dir, path, target))
+
+    def has_postponed_renames(self, log_dir: LogDir) -> bool:
+        """Return whether a deleted log in `log_dir` still has its old name."""
+        return any(entry[0] is log_dir for entry in list(self._postponed_renames))
+
+    def _retry_renames(self, now_ms: int, only: LogDir | None) -> None:
+        for log_dir, path, target in [entry for entry in list(self._postponed_renames) if only in (None, entry[0])]:
+            try:
+                self._fs.rename(path, target)
+            except DiskFull:
+                continue
+            except OSError as error:
+                raise to_storage_failure("rename", error, path) from error
+            log_dir.sync()
+            self.schedule(now_ms, log_dir, target)
+            self._postponed_renames.remove((log_dir, path, target))
 
     def schedule_directory_fsync(self, log_dir: LogDir) -> None:
         """Record a rename in `log_dir`, so that the next purge fsyncs the directory.
@@ -50,7 +73,7 @@ class LogDeletionQueue:
 
     def next_purge_ms(self) -> int | None:
         """Return the monotonic time of the next purge: 0 if an fsync is pending, None if there is no work."""
-        if self._unsynced_dirs:
+        if self._unsynced_dirs or self._postponed_renames:
             return 0
         return min((due_ms for due_ms, _, _ in self._pending), default=None)
 
@@ -69,6 +92,7 @@ class LogDeletionQueue:
         Raises:
             StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
         """
+        self._retry_renames(now_ms, only)
         due_deletions = [entry for entry in list(self._pending) if entry[0] <= now_ms and only in (None, entry[1])]
         self._sync_renamed(only)  # must come first, or a crash could restore a partially deleted log
         first_failure: StorageFailure | None = None
@@ -98,7 +122,7 @@ class LogDeletionQueue:
 
 
 class LogRenamer:
-    """Renames partition directories. A failed rename takes the log directory offline."""
+    """Renames partition directories. A failed rename takes the log directory offline, unless the disk is full."""
 
     __slots__ = ("_clock", "_fs", "_registry", "_rng", "deleted_logs")
 
@@ -116,25 +140,49 @@ class LogRenamer:
     def rename(self, log: PartitionLog, log_dir: LogDir, name: str) -> None:
         """Rename a partition directory and update the log's path. Raises StorageFailure on I/O errors."""
         target = os.path.join(log_dir.path, name)
+        self._rename(log, log_dir, target, partial(self._fs.rename, log.path, target))
+
+    def _rename(self, log: PartitionLog, log_dir: LogDir, target: str, rename: Callable[[], None]) -> None:
         try:
-            self._fs.rename(log.path, target)
+            rename()
         except OSError as error:
             failure = to_storage_failure("rename", error, log.path)
-            self._registry.handle_log_dir_failure(log_dir, failure)
+            if not isinstance(error, DiskFull):
+                self._registry.handle_log_dir_failure(log_dir, failure)
             raise failure from error
         log.on_directory_renamed(target)
 
     def delete(self, log: PartitionLog, log_dir: LogDir, delay_ms: int) -> None:
         """Close a log, rename it to `-delete` and schedule its deletion. May raise StorageFailure."""
-        if self._close_and_rename(log, log_dir, DELETE_DIR_SUFFIX):
+        log.close_without_flush()
+        if log_dir.is_online:
+            target = os.path.join(log_dir.path, self.unique_dir_name(log.tp, DELETE_DIR_SUFFIX))
+            self._rename(log, log_dir, target, partial(self._rename_for_deletion, log_dir, log.path, target))
+            self.deleted_logs.schedule_directory_fsync(log_dir)
             self.schedule_deletion(log, log_dir, delay_ms)
+
+    def _rename_for_deletion(self, log_dir: LogDir, path: str, target: str) -> None:
+        """Rename a partition directory. If that finds no space, remove the directory or postpone the rename."""
+        queue = log_dir.disk.queue
+        if queue is not None and queue.is_on_loop:
+            queue.run(partial(self._rename_for_deletion, log_dir, path, target), path)
+            return
+        if queue is not None:
+            queue.cancel_creation(path)
+        try:
+            self._fs.rename(path, target)
+        except DiskFull:
+            if path.endswith(FUTURE_DIR_SUFFIX):  # after a crash, its move would resume from a partly removed copy
+                self.deleted_logs.postpone_rename(log_dir, path, target)
+            else:  # the topic is no longer in the metadata, so startup would mark any remains as stray
+                remove_log_files(self._fs, path)
 
     def delete_offline_log(self, tp: TopicPartition, log_dir: LogDir, delay_ms: int) -> None:
         """Like `delete`, for a log that could not be loaded."""
         path = log_dir.offline_logs.pop(tp).path
         target = os.path.join(log_dir.path, self.unique_dir_name(tp, DELETE_DIR_SUFFIX))
         try:
-            self._fs.rename(path, target)
+            self._rename_for_deletion(log_dir, path, target)
         except FileNotFoundError:
             return  # the operator has moved it away
         except OSError as error:
@@ -147,20 +195,12 @@ class LogRenamer:
         self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, log.path)
 
     def mark_stray(self, log: PartitionLog, log_dir: LogDir) -> None:
-        """Close a log and rename it to `-stray`. A failure is logged and takes the directory offline."""
+        """Close a log and rename it to `-stray`. A failure is logged instead of raised."""
         logger.warning("renaming stray log partition=%s dir=%s", log.tp, log.path)
+        log.close_without_flush()  # The log will not be served again, so it needs no flush.
         try:
-            self._close_and_rename(log, log_dir, STRAY_DIR_SUFFIX)
+            if log_dir.is_online:
+                self.rename(log, log_dir, self.unique_dir_name(log.tp, STRAY_DIR_SUFFIX))
+                self.deleted_logs.schedule_directory_fsync(log_dir)
         except StorageFailure as failure:
             logger.error("cannot rename stray log partition=%s reason=%s", log.tp, failure)
-
-    def _close_and_rename(self, log: PartitionLog, log_dir: LogDir, suffix: str) -> bool:
-        """Close a log and add `suffix` to its directory name. Return False, without renaming, if
-        `log_dir` is offline.
-        """
-        log.close_without_flush()  # The log will not be served again, so it needs no flush.
-        if not log_dir.is_online:
-            return False
-        self.rename(log, log_dir, self.unique_dir_name(log.tp, suffix))
-        self.deleted_logs.schedule_directory_fsync(log_dir)
-        return True

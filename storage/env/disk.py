@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from time import monotonic
 from typing import Any, Final
 
 from odradek import _platform
@@ -22,6 +23,7 @@ from odradek.storage.errors import SPACE_ERRNOS, DiskBusy, DiskFull, StorageFail
 MAX_EMERGENCY_BYTES: Final = 16 * 1024 * 1024
 EMERGENCY_STEP_BYTES: Final = 128 * 1024
 STALL_POLL_INTERVAL_S: Final = 0.025
+MIN_CALL_TIMEOUT_S: Final = 0.5
 _METADATA_LOG: Final = "/__cluster_metadata-0"
 _STAT_BLOCK_BYTES: Final = 512
 
@@ -44,6 +46,13 @@ class Disk:
         self.waiting_bytes = 0  # size of the Produce requests that wait for this disk
         self.max_waiting_bytes = 0
         self._emergency_lock = threading.Lock()
+        self._call_timeout_s = MIN_CALL_TIMEOUT_S
+        self._abandoned_call: threading.Thread | None = None
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether the disk is stalled, or a call that `run_unless_stalled` has abandoned is not undone yet."""
+        return self.is_stalled or (self._abandoned_call is not None and self._abandoned_call.is_alive())
 
     @property
     def is_blocked(self) -> bool:
@@ -58,7 +67,9 @@ class Disk:
         return failure
 
     def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None]) -> Any:
-        """Run a blocking call for a thread that also serves other disks.
+        """Run a blocking call for a thread that also serves other disks, and abandon it after a short timeout.
+
+        The timeout doubles with each consecutive abandoned call, so that a retry succeeds on a disk that is only slow.
 
         Args:
             call: The call. Its exceptions propagate.
@@ -68,22 +79,23 @@ class Disk:
             The result of the call.
 
         Raises:
-            StorageFailure: The disk is stalled.
+            StorageFailure: The disk is stalled or too slow. This error is transient.
         """
-        if self.is_stalled:
+        if self.is_unresponsive:
             raise self.unavailable_error()
         if self.queue is None or self.queue.is_on_loop:
             return call()
         future: Future[Any] = Future()
-        # Tracking the whole call keeps the disk stalled until `undo` has finished.
-        threading.Thread(target=self.queue.track, args=(lambda: _complete(future, call, undo),), daemon=True).start()
+        thread = threading.Thread(target=self.queue.track, args=(lambda: _complete(future, call, undo),), daemon=True)
+        thread.start()
+        deadline = monotonic() + self._call_timeout_s
         while not wait([future], STALL_POLL_INTERVAL_S).done:
-            self._abandon_if_stalled(future)
+            if (self.is_stalled or monotonic() >= deadline) and future.cancel():
+                self._abandoned_call = thread
+                self._call_timeout_s *= 2
+                raise self.unavailable_error()
+        self._call_timeout_s = MIN_CALL_TIMEOUT_S
         return future.result()
-
-    def _abandon_if_stalled(self, future: Future[Any]) -> None:
-        if self.is_stalled and future.cancel():
-            raise self.unavailable_error()
 
     def run_with_emergency_space(self, call: Callable[[], Any], path: str, is_essential: bool = False) -> Any:
         """Run an idempotent operation, releasing emergency space for as long as it finds the disk full.

@@ -10,7 +10,7 @@ from typing import Any, cast
 from odradek import _platform
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import DirectFile, DirLock, File, FileSystem
-from odradek.storage.env.io_queue import QueuedFile
+from odradek.storage.env.io_queue import IoQueue, QueuedFile
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
 from odradek.storage.errors import DiskFull
 from odradek.storage.limits import ResourceLimit
@@ -32,7 +32,13 @@ def find_disk(fs: FileSystem, path: str) -> Disk:
     return Disk(path) if disk is _NO_DISK else disk
 
 
-def _route(name: str, *, is_read: bool = False, is_essential: bool = False) -> Any:
+def _route(
+    name: str,
+    *,
+    is_read: bool = False,
+    is_essential: bool = False,
+    before: Callable[[IoQueue, str], None] | None = None,
+) -> Any:
     """Turn a PosixFileSystem method whose first argument is a path into a DiskFileSystem method."""
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
@@ -40,7 +46,16 @@ def _route(name: str, *, is_read: bool = False, is_essential: bool = False) -> A
         call = partial(
             disk.run_with_emergency_space, partial(getattr(self.posix, name), path, *args, **kwargs), path, is_essential
         )
-        return call() if disk.queue is None else disk.queue.run(call, path, is_read=is_read)
+        queue = disk.queue
+        if queue is None:
+            return call()
+
+        def run() -> Any:
+            if before is not None:
+                before(queue, path)
+            return call()
+
+        return queue.run(run, path, is_read=is_read)
 
     return routed
 
@@ -73,8 +88,16 @@ class DiskFileSystem:
         if disk.queue is None:
             return open_file()
         file = QueuedFile(disk.queue, path, self._pinned_files)
-        disk.queue.run(lambda: file.attach(open_file()), path)
+        disk.queue.open(file, partial(self._attach, file, open_file))
         return file
+
+    def _attach(self, file: QueuedFile, open_file: Callable[[], PosixFile]) -> None:
+        was_postponed = file in file.queue.find_uncreated(file.path)
+        if not was_postponed:
+            file.queue.ensure_created(file.path)
+        file.attach(open_file())
+        if was_postponed:  # the fsync that was meant to cover the new directory entry may have overtaken it
+            self.posix.sync_dir(os.path.dirname(file.path))
 
     def open_direct(self, path: str) -> DirectFile | None:
         """Open an existing file with O_DIRECT; return None if the file system does not support it."""
@@ -106,6 +129,21 @@ class DiskFileSystem:
         except DiskFull:
             self.posix.unlink(path)
 
+    def rename(self, source: str, target: str) -> None:
+        """Rename atomically. A queued rename of a `.swap` file waits for space like the creation of `target`."""
+        queue = self.disk_for(source).queue
+        if queue is None or not source.endswith(".swap"):
+            self._rename(source, target)
+        else:
+            file = QueuedFile(queue, target, self._pinned_files)
+            file.is_rename_target = True
+            queue.open(file, partial(self._rename_in_order, source, file))
+
+    def _rename_in_order(self, source: str, target: QueuedFile) -> None:
+        if target not in target.queue.find_uncreated(target.path):  # otherwise it is the oldest postponed operation
+            target.queue.ensure_renamed(os.path.dirname(source))
+        self._rename(source, target.path)
+
     def lock(self, path: str) -> DirLock:
         """Lock a log directory, whose emergency space may be used from then on."""
         lock = self.posix.lock(path)
@@ -114,21 +152,21 @@ class DiskFileSystem:
 
     drop_cached = _route("drop_cached", is_read=True)
     exists = _route("exists", is_read=True)
-    file_size = _route("file_size", is_read=True)
+    file_size = _route("file_size", is_read=True, before=IoQueue.ensure_created)
     is_dir = _route("is_dir", is_read=True)
     list_dir = _route("list_dir", is_read=True)
-    mtime_ms = _route("mtime_ms", is_read=True)
+    mtime_ms = _route("mtime_ms", is_read=True, before=IoQueue.ensure_created)
     open_dir = _route("open_dir", is_read=True)
-    read_file = _route("read_file", is_read=True)
+    read_file = _route("read_file", is_read=True, before=IoQueue.ensure_created)
     realpath = _route("realpath", is_read=True)
     space = _route("space", is_read=True)
 
     make_dirs = _route("make_dirs")
     remove_dir = _route("remove_dir")
-    rename = _route("rename", is_essential=True)
+    _rename = _route("rename", is_essential=True, before=IoQueue.ensure_created)
     set_mtime_ms = _route("set_mtime_ms")
-    sync_dir = _route("sync_dir")
-    unlink = _route("unlink")
+    sync_dir = _route("sync_dir", before=IoQueue.ensure_renamed)
+    unlink = _route("unlink", before=IoQueue.cancel_creation)
     _write_file = _route("write_file")
 
 

@@ -10,7 +10,8 @@ The files therefore lag behind the logs, as if the process had been killed a lit
 only after `notify` reports it as written, and other threads wait for earlier operations before they use the directory.
 
 An operation that nobody awaits cannot be undone. It is retried if the disk is full, and any other error
-fails the directory. Writes that find no space are postponed, so that reads and deletions can overtake them.
+fails the directory. Writes and file creations that find no space are postponed, so that reads and deletions can
+overtake them.
 
 See docs/design/adr/0023-disk-isolation.md.
 """
@@ -67,6 +68,7 @@ class _Operation:
         self.batch_number = 0
         self.is_cleanup = False  # runs even if the directory has failed
         self.is_read = False
+        self.is_open = False  # opens `file`, and may create it
         self.waiter: SimpleQueue[tuple[Any, Exception | None]] | None = None
 
 
@@ -107,10 +109,12 @@ class IoQueue:
         self._window_end = 0.0
         self._remaining_wait_s = 0.0
         # Written by the queue's thread.
+        self._queue_thread = 0
         self._processed_number = 0
         self._written_number = 0  # lags while writes are postponed
         self._postponed: deque[_Operation] = deque()
         self.postponed_paths: set[str] = set()
+        self._uncreated_files: list[QueuedFile] = []  # whose opening is postponed
 
     def start(self, loop: EventLoop, on_failure: Callable[[StorageFailure], None]) -> None:
         """Queue the calling thread's operations from now on.
@@ -163,15 +167,48 @@ class IoQueue:
             DiskBusy: The event loop cannot wait for a read any longer.
         """
         if self.is_on_loop:
-            return self._run_with_deadline(call, path, is_read)
+            return self._run_with_deadline(_Operation(call, path), is_read)
         number = self._last_number
-        if self._processed_number < number:
+        if self._processed_number < number and get_ident() != self._queue_thread:
             with self._condition:
                 while self._processed_number < number:
                     self._condition.wait()
         if not is_read:
             self._ensure_online()
         return self.track(call)
+
+    def open(self, file: QueuedFile, call: Callable[[], None]) -> None:
+        """Like `run`, to open or create `file`. The call is postponed if it finds no space and is not awaited."""
+        if self.is_on_loop:
+            operation = _Operation(call, file.path, file)
+            operation.is_open = True
+            self._run_with_deadline(operation, False)
+        else:
+            self.run(call, file.path)
+
+    def find_uncreated(self, path: str) -> list[QueuedFile]:
+        """Return the files at or below `path` whose creation waits for space."""
+        return [
+            file
+            for file in self._uncreated_files
+            if not file.is_deleted and (file.path == path or file.path.startswith(path + os.sep))
+        ]
+
+    def ensure_created(self, path: str) -> None:
+        """Raise DiskFull if the creation of a file at or below `path` waits for space."""
+        if self.find_uncreated(path):
+            raise _disk_full(path)
+
+    def ensure_renamed(self, directory: str) -> None:
+        """Raise DiskFull if the rename of a file in `directory` waits for space."""
+        for file in self.find_uncreated(directory):
+            if file.is_rename_target and os.path.dirname(file.path) == directory:
+                raise _disk_full(directory)
+
+    def cancel_creation(self, path: str) -> None:
+        """Drop the postponed creations at or below `path`, which is being deleted, and the writes to those files."""
+        for file in self.find_uncreated(path):
+            file.is_deleted = True
 
     def track(self, call: Callable[[], Any]) -> Any:
         """Run a call in this thread and include it in `blocked_seconds`.
@@ -214,7 +251,7 @@ class IoQueue:
     def ensure_written(self, path: str) -> None:
         """Raise DiskFull if the file at `path` has postponed writes."""
         if path in self.postponed_paths:
-            raise DiskFull(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+            raise _disk_full(path)
 
     def _ensure_online(self) -> None:
         if self.failure is not None:
@@ -271,13 +308,12 @@ class IoQueue:
                     operation.file.last_write = None
             self._submitted.put(batch)
 
-    def _run_with_deadline(self, call: Callable[[], Any], path: str, is_read: bool) -> Any:
+    def _run_with_deadline(self, operation: _Operation, is_read: bool) -> Any:
         started = monotonic()
         if started >= self._window_end:
             self._window_end, self._remaining_wait_s = started + WAIT_WINDOW_S, MAX_WAIT_S
         if not is_read:
             self._ensure_online()
-        operation = _Operation(call, path)
         operation.is_read = is_read
         if self._processed_number >= self._overdue_number:
             waiter = operation.waiter = SimpleQueue()
@@ -296,7 +332,7 @@ class IoQueue:
             self.add(operation)
             self._submit()
         if is_read:
-            raise DiskBusy(errno.EBUSY, "the disk is not responding", path)
+            raise DiskBusy(errno.EBUSY, "the disk is not responding", operation.path)
         return None
 
     def _wait(
@@ -319,6 +355,7 @@ class IoQueue:
     # --- the queue's thread ---
 
     def _run(self) -> None:
+        self._queue_thread = get_ident()
         while True:
             try:
                 batch = self._submitted.get(timeout=RETRY_INTERVAL_S if self._postponed else None)
@@ -342,9 +379,11 @@ class IoQueue:
         for operation in batch.operations:
             # All later writes are postponed too, so that a log never has data after a gap.
             must_wait = bool(postponed) and (bool(operation.data) or operation.path in self.postponed_paths)
-            if (must_wait and operation.file is not None) or not self._execute(operation):
+            if (must_wait and operation.file is not None and not operation.is_open) or not self._execute(operation):
                 postponed.append(operation)
                 self.postponed_paths.add(operation.path)
+                if operation.is_open and operation.file is not None:
+                    self._uncreated_files.append(operation.file)
         batch.operations.clear()
         with self._condition:
             self._processed_number = batch.number
@@ -356,7 +395,8 @@ class IoQueue:
     def _retry_postponed(self) -> None:
         postponed = self._postponed
         while postponed and self._execute(postponed[0]):
-            postponed.popleft()
+            if postponed.popleft().is_open:
+                self._uncreated_files = self._uncreated_files[1:]  # other threads may be iterating over it
         self.postponed_paths = {operation.path for operation in postponed}
         for file in {operation.file for operation in postponed}:
             if file is not None:
@@ -365,10 +405,12 @@ class IoQueue:
     def _execute(self, operation: _Operation) -> bool:
         """Run an operation. Return False if it must be postponed."""
         thread = get_ident()
-        self._call_starts[thread] = monotonic()
+        started = self._call_starts[thread] = monotonic()
         error = self._attempt(operation)
         while operation.file is None and isinstance(error, DiskFull):
             sleep(RETRY_INTERVAL_S)
+            self._retry_postponed()  # a directory cannot be renamed before its files are created
+            self._call_starts[thread] = started
             error = self._attempt(operation)
         del self._call_starts[thread]
         if isinstance(error, DiskFull) and not operation.is_cleanup:
@@ -389,10 +431,11 @@ class IoQueue:
         try:
             if not operation.is_cleanup and not operation.is_read:
                 self._ensure_online()
-            result = operation.call()
+            if operation.file is None or not operation.file.is_deleted or operation.is_cleanup:
+                result = operation.call()
         except Exception as failure:
             error = failure
-        if operation.file is None:
+        if operation.waiter is not None:
             with self._condition:
                 if operation.waiter is not None:
                     operation.waiter.put((result, error))
@@ -421,13 +464,14 @@ class QueuedFile:
         self.path = path
         self.fd = -1  # until the file is open
         self.block_bytes = 1
+        self.is_rename_target = False  # a placeholder that is never opened
         self.writes: deque[_Operation] = deque()  # not yet written, oldest first
         self.last_write: _Operation | None = None  # while later writes can be merged into it
         self.last_batch_number = 0  # of the last queued change
         self._file: File | None = None
         self._pin_count = 0
         self._is_close_requested = False
-        self._is_deleted = False
+        self.is_deleted = False  # its remaining changes are skipped
 
     def attach(self, file: File) -> None:
         """Set the underlying file."""
@@ -435,6 +479,7 @@ class QueuedFile:
 
     def _get_file(self) -> File:
         if self._file is None:
+            self.queue.ensure_written(self.path)
             raise OSError(errno.EIO, "the file could not be opened", self.path)
         return self._file
 
@@ -496,15 +541,14 @@ class QueuedFile:
     def write_oldest(self) -> None:
         """Perform the oldest queued write, in the queue's thread."""
         write = self.writes[0]
-        if not self._is_deleted:
-            self._get_file().write_at(write.data, write.position)
+        self._get_file().write_at(write.data, write.position)
         self.writes.popleft()
 
     def free_if_deleted(self) -> None:
         """Free the space of a deleted file that only its postponed writes keep open."""
         with suppress(OSError):
             if self._is_close_requested and not self._pin_count and not os.fstat(self.fd).st_nlink:
-                self._is_deleted = True
+                self.is_deleted = True
                 self._get_file().truncate(0)
 
     def truncate(self, size: int) -> None:
@@ -535,7 +579,9 @@ class QueuedFile:
             self.queue.run(partial(self._change_now, call), self.path)
 
     def _change_now(self, call: Callable[[File], None]) -> None:
-        self.queue.ensure_written(self.path)
+        # An fsync must not overtake a write, which may be postponed under the path that the file had before a rename.
+        if self.queue.postponed_paths:
+            raise _disk_full(self.path)
         call(self._get_file())
 
     def pin(self) -> None:
@@ -561,8 +607,14 @@ class QueuedFile:
 
     def _close_now(self) -> None:
         self.fd = -1
+        if self.is_deleted:
+            self.writes.clear()
         if self._file is not None:
             self._file.close()
+
+
+def _disk_full(path: str) -> DiskFull:
+    return DiskFull(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
 
 def _try_reserve(size: int, file: File) -> None:

@@ -22,13 +22,15 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from enum import Enum
 from typing import NamedTuple, Protocol
 
 from odradek.config.views import LogConfig
 from odradek.storage.env.clock import monotonic_ms
+from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.append import roll
 from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
@@ -181,6 +183,7 @@ class SegmentDeletion:
         "renamed_paths",
         "segment_count",
         "size_bytes",
+        "successor_path",
     )
 
     def __init__(
@@ -200,6 +203,7 @@ class SegmentDeletion:
         self.segment_count = len(segments)
         self.size_bytes = sum(segment.log.size for segment in segments)
         self.renamed_paths: list[str] = []  # filled by rename()
+        self.successor_path = ""  # the oldest remaining `.log`, if its creation may still be queued
 
     def rename(self) -> None:
         """Rename the files to `.deleted`. Blocks on disk I/O; may run in any thread.
@@ -210,6 +214,9 @@ class SegmentDeletion:
             StorageFailure: A rename or fsync failed.
         """
         try:
+            if self.successor_path:
+                with suppress(FileNotFoundError):  # the cleaner may be replacing it
+                    self._fs.file_size(self.successor_path)  # raises DiskFull while its creation waits for space
             if self._sync_before_rename:
                 self._fs.sync_dir(self._directory)
             for name in self._file_names:
@@ -225,6 +232,9 @@ class SegmentDeletion:
         try:
             self._fs.rename(path, target)
         except FileNotFoundError:
+            return
+        except DiskFull:
+            self._fs.unlink(path)
             return
         self.renamed_paths.append(target)
 
@@ -248,6 +258,10 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
             decision = RetentionDecision(decision.reasons[:index], False, None)
             break
     _maybe_warn_future_timestamp(state, decision, now_ms)
+    disk = find_disk(state.fs, state.path)
+    if disk.is_full and len(decision.reasons) > 1:
+        # Deleting the last of these segments may require a new one, and so the space of the others.
+        decision = RetentionDecision(decision.reasons[:-1], False, None)
     count = len(decision.reasons)
     if not count:
         return None
@@ -264,7 +278,10 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
         ",".join(dict.fromkeys(reason.value for reason in decision.reasons)),
         offsets.log_start_offset,
     )
-    return detach_segments(state, deletable_segments)
+    deletion = detach_segments(state, deletable_segments)
+    if disk.queue is not None:
+        deletion.successor_path = segments.ascending()[0].log.path
+    return deletion
 
 
 def _maybe_warn_future_timestamp(state: LogState, decision: RetentionDecision, now_ms: int) -> None:

@@ -10,7 +10,7 @@ is, make the cleaned segments part of the log:
 3. mark_sources_deleted (any thread): rename the source files to `.deleted`, along with producer snapshots that no
    longer match a segment's base offset.
 4. commit (event loop thread): remove the `.swap` suffix, lowest base offset first and `.log` before its indexes. While
-   a `.log.swap` file exists, recovery would mistake its renamed indexes for source files and delete them. Then
+   a `.log.swap` file exists, recovery would mistake its renamed indexes for source files and delete them. Also
    schedule the source files for deletion.
 5. sync (any thread): make the renames durable. Only then may the cleaner checkpoint advance past the group.
 
@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from odradek.storage.compaction.task import CleanedGroup
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import DiskFull, StorageFailure
+from odradek.storage.errors import StorageFailure
 from odradek.storage.log.retention import SegmentDeletion, complete_deletion, detach_segments
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.damage import DamagedRange, iter_segment
@@ -148,17 +148,16 @@ class SegmentSwap:
         """Step 4: remove the `.swap` suffixes and schedule deletion of the sources. One rename per file.
 
         Raises:
-            StorageFailure: A rename failed.
+            StorageFailure: A rename failed. After a transient failure, the call can be repeated.
         """
-        assert self._deletion is not None, "switch() must be called first"
+        if self._deletion is not None:  # first, because the renames may need the space of the sources
+            complete_deletion(self._state, self._deletion)
+            self._deletion = None
         try:
             for segment in self._new_segments:
-                segment.rename_files("")
-        except DiskFull as error:  # not transient, because a segment may be partly renamed
-            raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from None
+                segment.remove_file_suffix()
         except OSError as error:
             raise StorageFailure(f"cannot install cleaned segments: {error}", self._directory) from error
-        complete_deletion(self._state, self._deletion)
 
     def sync(self) -> None:
         """Step 5: fsync the partition directory. Blocking; may run in any thread.

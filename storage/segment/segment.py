@@ -76,6 +76,7 @@ class SegmentSnapshot(NamedTuple):
     directory: str
     base_offset: int
     file_suffix: str
+    renamed_extensions: tuple[str, ...]
     log_bytes: int
     index_bytes: int
     time_index_bytes: int
@@ -91,7 +92,8 @@ class SegmentSnapshot(NamedTuple):
         Args:
             extension: The file type, such as `.log` or `.index`.
         """
-        return os.path.join(self.directory, segment_file_name(self.base_offset, extension, self.file_suffix))
+        suffix = "" if extension in self.renamed_extensions else self.file_suffix
+        return os.path.join(self.directory, segment_file_name(self.base_offset, extension, suffix))
 
 
 def check_index_size(config: LogConfig) -> None:
@@ -145,6 +147,7 @@ class LogSegment:
         "offset_of_largest_timestamp",
         "open_txns",
         "page_cache_position",
+        "renamed_extensions",
         "rolling_timestamp",
         "time_index",
         "time_index_state",
@@ -172,6 +175,7 @@ class LogSegment:
         self.created_ms = created_ms
         self.jitter_ms = jitter_ms  # sampled once so that roll decisions are consistent
         self.file_suffix = ""  # set while the files are being deleted or swapped in
+        self.renamed_extensions: tuple[str, ...] = ()  # the files that no longer have file_suffix
         self.is_active = False
         self.is_index_full = False  # an index cannot take another batch's entry, so the log must roll
         # See odradek.storage.log.integrity.
@@ -480,6 +484,7 @@ class LogSegment:
             self.directory,
             self.base_offset,
             self.file_suffix,
+            self.renamed_extensions,
             self.log.written_bytes,
             index_bytes,
             time_index_bytes,
@@ -683,17 +688,16 @@ class LogSegment:
         self.time_index.file.close_without_trim()
         self.txn_index.close()
 
-    def rename_files(self, suffix: str) -> None:
-        """Rename all of the segment's files to end in `suffix`.
-
-        Args:
-            suffix: A suffix such as `.deleted`, or empty to restore the normal names.
-        """
-        # Check all files first, so that a DiskBusy error changes nothing.
-        for extension in [extension for extension in SEGMENT_SUFFIXES if self._fs.exists(self._path(extension))]:
-            self._fs.rename(self._path(extension), self._path_with_suffix(extension, suffix))
-        self.file_suffix = suffix
-        self._update_paths()
+    def remove_file_suffix(self) -> None:
+        """Rename the files to their normal names. After an OSError, the segment is readable and a retry continues."""
+        if not self.file_suffix:
+            return
+        for extension in SEGMENT_SUFFIXES[len(self.renamed_extensions) :]:
+            if self._fs.exists(self._path(extension)):
+                self._fs.rename(self._path(extension), self._path_with_suffix(extension, ""))
+            self.renamed_extensions += (extension,)
+            self._update_paths()
+        self.file_suffix, self.renamed_extensions = "", ()
 
     def set_file_suffix(self, suffix: str) -> None:
         """Point the segment at files that already end in `suffix`, without renaming them.
@@ -726,7 +730,7 @@ class LogSegment:
         self.txn_index.set_path(self._path(TXN_INDEX_SUFFIX))
 
     def _path(self, extension: str) -> str:
-        return self._path_with_suffix(extension, self.file_suffix)
+        return self._path_with_suffix(extension, "" if extension in self.renamed_extensions else self.file_suffix)
 
     def _path_with_suffix(self, extension: str, suffix: str) -> str:
         return os.path.join(self.directory, segment_file_name(self.base_offset, extension, suffix))

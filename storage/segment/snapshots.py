@@ -44,7 +44,9 @@ class LogSnapshot:
             return False
         floor = log.segments.floor
         return all(
-            floor(snapshot.base_offset) is segment and segment.file_suffix == snapshot.file_suffix
+            floor(snapshot.base_offset) is segment
+            and segment.file_suffix == snapshot.file_suffix
+            and segment.renamed_extensions == snapshot.renamed_extensions
             for segment, snapshot in zip(self._segments, self.segment_snapshots, strict=True)
         )
 

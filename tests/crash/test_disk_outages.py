@@ -24,6 +24,7 @@ from tests.support.transactional_producer import RawProducer
 pytestmark = pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
 
 COORDINATOR_NOT_AVAILABLE = 15
+NOT_ENOUGH_REPLICAS = 19
 STALL_TIMEOUT = "odradek.log.dir.stall.timeout.ms"
 BUSY_BACKGROUND = {
     "log.initial.task.delay.ms": "0",
@@ -197,3 +198,97 @@ def test_fsync_without_space_takes_directory_offline(harness: DiskFaultHarness) 
     writers = harness.start_filled(count=1, flush_messages="1")
     harness.disk.fail_syncs()
     harness.assert_write_takes_dir_offline(writers, "No space left on device")
+
+
+def test_log_creation_does_not_wait_for_stall_detection(harness: DiskFaultHarness) -> None:
+    harness.start({STALL_TIMEOUT: "600000"})
+    harness.disk.freeze()
+    harness.client.create_topic("new", 4)
+    assert len(list(harness.good.glob("new-?"))) == 4
+
+
+def test_transaction_verification_on_hung_disk_leaves_request_memory_for_others(harness: DiskFaultHarness) -> None:
+    limits = {"queued.max.request.bytes": str(8 * MIB), "transaction.state.log.num.partitions": "1"}
+    harness.start({STALL_TIMEOUT: "600000", **limits})
+    log_dirs.move(harness.client, harness.bad, "__transaction_state")
+    healthy = harness.writers_in(harness.good)[0]
+    log_dirs.create_in(harness.client, "txn", harness.good)
+    with connections((harness.broker.host, harness.broker.port), 12) as clients, ThreadPoolExecutor(12) as pool:
+        producers = [RawProducer(client, f"id-{index}").init() for index, client in enumerate(clients)]
+        harness.disk.freeze()
+        results = [pool.submit(each.produce, "txn", each.batch("v" * 1_000_000), version=12) for each in producers]
+        eventually(lambda: sum(result.done() for result in results) == 10)
+        healthy.send_many(harness.client, 3, size=1_000_000)
+        harness.disk.thaw()
+        assert sorted(result.result().error_code for result in results) == [0] * 2 + [NOT_ENOUGH_REPLICAS] * 10
+        for producer in producers:
+            producer.send("txn", "v", version=12)
+
+
+@pytest.mark.parametrize("has_metadata", [False, True])
+def test_deletion_frees_space_when_renames_find_none(harness: DiskFaultHarness, has_metadata: bool) -> None:
+    harness.start({**BUSY_BACKGROUND, "metadata.log.dir": str(harness.bad if has_metadata else harness.good)})
+    client = harness.client
+    log_dirs.create_in(client, "doomed", harness.bad, harness.good)
+    client.append("doomed", batches.from_values("v"))
+    harness.disk.fail_renames("doomed*[!p]")  # all but `.tmp` files
+    if has_metadata:
+        assert log_dirs.move(client, harness.bad, "doomed", 1) == 0
+        eventually(lambda: "move delayed by error" in harness.broker.log_text())
+        client.append("doomed", batches.from_values("v"), 1)
+    set_configs(client, "doomed", retention_ms="1")
+    eventually(lambda: not list(harness.bad.glob(f"doomed-0/{0:020}.log*")))
+    client.delete_topic("doomed")
+    eventually(lambda: not (harness.bad / "doomed-0").exists())
+    harness.disk.free()
+    eventually(lambda: not list(harness.bad.glob("doomed*")))
+    harness.assert_recovers()
+
+
+def test_move_that_finds_no_space_leaves_no_future_log(harness: DiskFaultHarness) -> None:
+    harness.start()
+    harness.disk.fail_renames("partition.metadata.tmp")
+    assert log_dirs.move(harness.client, harness.bad, TOPIC, 0) == KAFKA_STORAGE_ERROR
+    assert not list(harness.bad.glob("*-future"))
+
+
+def test_compaction_commit_waits_for_space(harness: DiskFaultHarness) -> None:
+    harness.disk.fail_renames(".index.swap")
+    harness.start(
+        {**BUSY_BACKGROUND, "log.cleaner.backoff.ms": "50", "metadata.log.dir": str(harness.bad)},
+        segment_bytes=str(MIB),
+    )
+    writer = harness.writers_in(harness.bad)[0]
+    writer.send_many(harness.client, 18)
+    set_configs(harness.client, TOPIC, cleanup_policy="compact")
+    eventually(lambda: harness.metric("odradek_log_dir_full") == 1)
+    writer.check(harness.client)
+    assert harness.client.list_offset(TOPIC, 1, writer.partition).offset == 0
+    harness.disk.free()
+    eventually(lambda: not list(harness.bad.glob("*/*.swap")))
+    harness.assert_recovers()
+
+
+def test_queued_roll_without_space_blocks_neither_reads_nor_deletion(harness: DiskFaultHarness) -> None:
+    writer = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "1000"}, count=17, segment_bytes=str(MIB))[0]
+    client = harness.client
+    log_dirs.create_in(client, "doomed", harness.bad, segment_bytes=str(MIB))
+    batch = batches.from_values(bytes(600_000))
+    for _ in range(2):
+        client.append("doomed", batch)
+    harness.disk.freeze()
+    with ThreadPoolExecutor() as pool, connections((harness.broker.host, harness.broker.port), 1) as others:
+        pool.submit(others[0].produce, "doomed", batch)
+        assert writer.send(client) == KAFKA_STORAGE_ERROR
+    harness.disk.exhaust_inodes()
+    harness.disk.thaw()
+    eventually(lambda: harness.metric("odradek_log_dir_stalled") == 0)
+    writer.check(client)
+
+    set_configs(client, "doomed", retention_ms="1")
+    eventually(lambda: client.start_offset("doomed") == 2 and not list(harness.bad.glob(f"doomed-0/{0:020}.log*")))
+    assert (harness.bad / f"doomed-0/{1:020}.log").exists()  # the only file from which recovery learns the log end
+    client.delete_topic("doomed")
+    eventually(lambda: not list(harness.bad.glob("doomed*")))
+    harness.disk.free()
+    harness.assert_recovers()

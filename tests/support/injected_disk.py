@@ -10,6 +10,8 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +50,15 @@ class InjectedDisk:
         self.path.with_suffix(".full").touch()
 
     def free(self) -> None:
-        self.path.with_suffix(".full").unlink(missing_ok=True)
+        for suffix in (".full", ".nocreate", ".norename"):
+            self.path.with_suffix(suffix).unlink(missing_ok=True)
+
+    def exhaust_inodes(self) -> None:
+        self.path.with_suffix(".nocreate").touch()
+
+    def fail_renames(self, pattern: str) -> None:
+        """Make renames fail with ENOSPC until `free`, if the source ends with a glob pattern."""
+        self.path.with_suffix(".norename").symlink_to(f"*{pattern}")
 
     def fail_syncs(self) -> None:
         """Make fdatasync fail with ENOSPC, as on a full thin-provisioned volume."""
@@ -61,6 +71,14 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
     def is_active(fault: str) -> bool:
         return os.access(f"{root}.{fault}", os.F_OK)
 
+    def lacks_space(path: str, args: tuple[Any, ...]) -> bool:
+        if name == "open":
+            return bool(args[1] & os.O_CREAT) and is_active("nocreate") and not os.access(path, os.F_OK)
+        if name == "rename":
+            with suppress(FileNotFoundError):
+                return fnmatch(path, os.readlink(f"{root}.norename")) and os.access(path, os.F_OK)
+        return (name in ALLOCATING_CALLS and is_active("full")) or (name == "fdatasync" and is_active("nosync"))
+
     def call(*args: Any, **kwargs: Any) -> Any:
         target = args[1] if name == "sendfile" else args[0]
         path = os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else str(target)
@@ -69,7 +87,7 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
                 if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
                     raise BlockingIOError
                 time.sleep(0.005)
-            if (name in ALLOCATING_CALLS and is_active("full")) or (name == "fdatasync" and is_active("nosync")):
+            if lacks_space(path, args):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return real_call(*args, **kwargs)
 

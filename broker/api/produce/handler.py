@@ -38,6 +38,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS, TRANSACTION_STATE
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
+from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.errors import PartitionError, UnknownPartition, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
@@ -363,7 +364,15 @@ class ProduceApi:
     ) -> None:
         """Verify partitions with the transaction coordinator (KIP-890), and drop the rejected appends."""
         appends = progress.appends
-        results = await self._verifier.verify(producer, first_sequences)
+        verification = self._verifier.verify(producer, first_sequences)
+        disk = self._verifier.find_isolated_disk(producer.transactional_id)
+        if disk is None:
+            results = await verification
+        else:
+            try:
+                results = await wait_for_disk(disk, sum([len(append.records) for append in appends]), verification)
+            except StorageError:
+                results = dict.fromkeys(first_sequences, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         for append in appends:
             result = results.get(append.partition.tp)
             if isinstance(result, ErrorCode):

@@ -31,6 +31,7 @@ from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.batching import BatchingJob, CoalescingJob
+from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.future_logs import RetiredLog
 from odradek.storage.dirs.log_dir import LogDir
@@ -191,7 +192,8 @@ class FutureLogSwapper:
             if isinstance(failure, StorageFailure):
                 self._partitions.handle_storage_failure(failure)
             if not move.source_log.is_closed:
-                self._logs.restore_retired_log(move.tp, retired)
+                # Appends must stay paused while the log has a name that startup would delete.
+                await retry_transient(lambda: self._logs.restore_retired_log(move.tp, retired))
                 await self._dir_syncer.sync(move.source)
             raise
         if move.is_resumed and log.config.is_compact:

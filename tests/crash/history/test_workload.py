@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import random
+import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.support.broker import BrokerFactory
+from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
 from tests.support.history.workload import ActorSpec, Workload
+from tests.support.injected_disk import InjectedDisk
+from tests.support.log_dirs import KAFKA_STORAGE_ERROR
 
 FAULT_COUNT = int(os.environ.get("ODRADEK_TEST_FAULTS", "6"))
 TOPICS = {"a": 2, "b": 1, "c": 3}
@@ -79,3 +83,34 @@ def test_random_workload_with_faults_has_no_anomalies(
         workload.close()
     workload.check()
     print(consumer_set, dict(workload.stats))
+
+
+@pytest.mark.timeout(400 + 10 * FAULT_COUNT)
+@pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
+@pytest.mark.slow
+def test_random_workload_with_disk_outages_has_no_anomalies(tmp_path: Path, rng: random.Random) -> None:
+    disk = InjectedDisk(tmp_path / "disk")
+    properties = {
+        "log.dirs": f"{disk.path / 'a'},{disk.path / 'b'}",
+        "metadata.log.dir": str(tmp_path / "metadata"),
+        "log.roll.ms": "300",
+        "offsets.topic.num.partitions": "2",
+        "transaction.state.log.num.partitions": "2",
+        "odradek.log.dir.stall.timeout.ms": "1000",
+    }
+    broker = BrokerProcess(tmp_path / "broker", {**SHORT_GROUP_TIMEOUTS, **properties})
+    disk.attach(broker)
+    producers = [replace(spec, settings={**spec.settings, "disk_errors": [KAFKA_STORAGE_ERROR]}) for spec in PRODUCERS]
+    workload = Workload(broker, tmp_path, [*producers, *CONSUMER_SETS["consumer groups"]], TOPICS, rng)
+    try:
+        broker.start()
+        workload.start()
+        for _ in range(FAULT_COUNT):
+            workload.inject_disk_outage(disk)
+        workload.finish()
+    finally:
+        workload.close()
+        broker.close()
+    workload.check()
+    print(dict(workload.stats))
+    assert not broker.logged_errors()

@@ -56,7 +56,8 @@ class RetryingClient:
 class TxnV2Producer:
     """A transactional producer connected to the broker at `address`."""
 
-    def __init__(self, address: tuple[str, int], transactional_id: str) -> None:
+    def __init__(self, address: tuple[str, int], transactional_id: str, disk_errors: Sequence[int] = ()) -> None:
+        self._disk_errors = disk_errors  # additional Produce errors to retry
         self._id = transactional_id
         self._client = RetryingClient(address)
         self._producer_id, self._epoch = self._client.retry(self._init)
@@ -88,7 +89,7 @@ class TxnV2Producer:
 
         def send(client: RawClient) -> int | None:
             result = client.produce(topic, batch, partition_id, version=12, transactional_id=self._id)
-            if result.error_code in (*RETRIABLE_TXN_ERRORS, *NO_LEADER_ERRORS, NOT_ENOUGH_REPLICAS):
+            if result.error_code in (*RETRIABLE_TXN_ERRORS, *NO_LEADER_ERRORS, NOT_ENOUGH_REPLICAS, *self._disk_errors):
                 return None
             assert result.error_code == 0, result
             return int(result.base_offset)

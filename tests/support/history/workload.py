@@ -19,6 +19,7 @@ from tests.support.history.journal import load_history
 from tests.support.history.logs import read_final_logs, wait_for_transactions
 from tests.support.history.model import History, Partition
 from tests.support.history.processes import ClientProcess
+from tests.support.injected_disk import InjectedDisk
 from tests.support.raw_client import RawClient, eventually
 from tests.support.transactional_producer import find_transaction_coordinator, init_producer_id
 
@@ -124,6 +125,22 @@ class Workload:
                 self._kill_broker()
                 self._processes[name].resume()
                 self._kill_client(self._rng.choice(list(self._specs)))
+
+    def inject_disk_outage(self, disk: InjectedDisk) -> None:
+        """Hang or fill the disk, or fill it while it hangs. Half of the time, kill the broker before it recovers."""
+        self._sleep_random(MAX_FAULT_INTERVAL_S, 2 * MAX_FAULT_INTERVAL_S)
+        self._supervise()
+        for step in self._rng.choice(([disk.freeze], [disk.fill], [disk.freeze, disk.fill, disk.thaw])):
+            step()
+            self._sleep_random(0.05, MAX_FAULT_INTERVAL_S)
+        should_kill = self._rng.random() < 0.5
+        if should_kill:
+            self._broker.kill()
+            self.stats["broker kills"] += 1
+        disk.thaw()
+        disk.free()
+        if should_kill:
+            self._broker.start()
 
     def _kill_broker(self) -> None:
         self._broker.kill()

@@ -44,7 +44,7 @@ class NonIdempotentProducer(Actor):
         if result.error_code in NO_LEADER_ERRORS:
             for value in values:
                 self.journal.record_rejection(value)
-        else:
+        elif result.error_code not in self.options.settings.get("disk_errors", ()):  # these leave the outcome unknown
             assert result.error_code == 0, result
             for index, value in enumerate(values):
                 self.journal.record_ack(value, result.base_offset + index)
@@ -65,7 +65,7 @@ class TxnV2Actor(Actor):
 
     def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
         super().__init__(options, breakpoints)
-        self._producer = TxnV2Producer(options.address, options.name)
+        self._producer = TxnV2Producer(options.address, options.name, self.options.settings.get("disk_errors", ()))
         self._transactions = 0
         self.journal.record_producer(options.incarnation)
 

@@ -118,3 +118,40 @@ def test_aborted_transaction_is_reported_while_disk_is_full(tmp_path: Path, monk
             index.prepare_flush()
     index.prepare_flush()
     assert (tmp_path / "index").read_bytes() == encode_aborted_txns(transactions)
+
+
+async def test_sync_does_not_overtake_postponed_write_after_a_rename(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(posix, "pwrite", write_to_full_disk)
+    file = harness.fs.open(f"{tmp_path}/future", create=True)
+    harness.fs.rename(f"{tmp_path}/future", f"{tmp_path}/current")
+    file.write_at(b"data", 0)
+    with pytest.raises(DiskFull):
+        await asyncio.to_thread(harness.fs.open(f"{tmp_path}/current").sync)
+
+
+async def test_queued_swap_renames_wait_for_space_in_order(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rename = posix.PosixFileSystem.rename
+
+    def rename_unless_full(fs: posix.PosixFileSystem, source: str, target: str) -> None:
+        is_full = target.endswith("log") and (tmp_path / "filler").exists()
+        (write_to_full_disk if is_full else rename)(fs, source, target)
+
+    monkeypatch.setattr(posix.PosixFileSystem, "rename", rename_unless_full)
+    (tmp_path / "filler").touch()
+    harness.hang()
+    for name in ("log", "index"):
+        (tmp_path / f"{name}.swap").touch()
+        harness.fs.rename(f"{tmp_path}/{name}.swap", f"{tmp_path}/{name}")
+    harness.gate.set()
+    with pytest.raises(DiskFull):
+        await asyncio.to_thread(harness.fs.sync_dir, str(tmp_path))
+    with pytest.raises(DiskFull):
+        await asyncio.to_thread(harness.fs.open, f"{tmp_path}/index", create=True)
+    assert (tmp_path / "index.swap").exists()
+    await asyncio.to_thread(harness.fs.unlink, f"{tmp_path}/filler")
+    await harness.written()
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["index", "log"]
