@@ -292,3 +292,12 @@ def test_queued_roll_without_space_blocks_neither_reads_nor_deletion(harness: Di
     eventually(lambda: not list(harness.bad.glob("doomed*")))
     harness.disk.free()
     harness.assert_recovers()
+
+
+def test_coordinator_loads_after_its_log_creation_found_no_space(harness: DiskFaultHarness) -> None:
+    harness.start({"offsets.topic.num.partitions": "1"})
+    log_dirs.move(harness.client, harness.bad, "__consumer_offsets")
+    harness.disk.fill()
+    eventually(lambda: harness.client.request("find_coordinator", 1, key="group", key_type=0).error_code == 0)
+    harness.disk.free()
+    offsets.commit(harness.client, "group", TOPIC, 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 import threading
 from collections.abc import AsyncIterator
@@ -154,4 +155,4 @@ async def test_queued_swap_renames_wait_for_space_in_order(
     assert (tmp_path / "index.swap").exists()
     await asyncio.to_thread(harness.fs.unlink, f"{tmp_path}/filler")
     await harness.written()
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["index", "log"]
+    assert sorted(os.listdir(tmp_path)) == ["index", "log"]
