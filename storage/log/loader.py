@@ -399,7 +399,9 @@ def _recover(
         if segment is state.segments.active:
             progress.remaining_segments = 0
             break
-    if state.segments.active.base_offset > evidence.flushed_offset:
+    for segment in reversed(list(state.segments)):  # on a full disk, several rolls can overtake the postponed writes
+        if segment is not state.segments.active or segment.base_offset <= evidence.flushed_offset:
+            break
         _remove_empty_segment_after_gap(state)
     return True
 

@@ -301,3 +301,11 @@ def test_coordinator_loads_after_its_log_creation_found_no_space(harness: DiskFa
     eventually(lambda: harness.client.request("find_coordinator", 1, key="group", key_type=0).error_code == 0)
     harness.disk.free()
     offsets.commit(harness.client, "group", TOPIC, 1)
+
+
+def test_rolls_that_overtook_unwritten_batches_leave_no_offset_gap(harness: DiskFaultHarness) -> None:
+    writer = harness.start_filled(count=1)[0]
+    harness.broker.kill()
+    for base_offset in (2, 3):
+        (harness.bad / f"{TOPIC}-{writer.partition}/{base_offset:020}.log").touch()
+    harness.restart()

@@ -84,11 +84,11 @@ class HistoryIndex:
         for write in history.writes:
             if write.transaction is not None:
                 self.by_transaction[write.transaction].append(write)
+        self._final_values = {key: {value for _, value in log.records} for key, log in self.logs.items()}
 
     def final_values(self, partition: Partition, *, is_committed: bool) -> set[str] | None:
         """Return the values in the partition's final log, or None if it was not read."""
-        log = self.logs.get((partition, is_committed))
-        return None if log is None else {value for _, value in log.records}
+        return self._final_values.get((partition, is_committed))
 
     def transaction_of(self, write: Write) -> Transaction | None:
         return None if write.transaction is None else self.history.transactions[write.transaction]
