@@ -330,7 +330,9 @@ class LogManager:
         loaders = [loader for loader in self.loaders if tp in loader.log_dir.offline_logs]
         for loader in loaders:
             try:
-                log = loader.log_dir.disk.run_unless_stalled(partial(self._load_again, tp, loader), lambda log: None)
+                log = loader.log_dir.disk.run_unless_stalled(
+                    partial(self._load_again, tp, loader), lambda log: None, is_long=True
+                )
             except StorageFailure as failure:
                 on_failure(failure)
                 continue

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, Final
 
@@ -66,7 +67,7 @@ class Disk:
         failure.__cause__ = DiskFull(errno.ENOSPC, "full") if is_full else DiskBusy(errno.EBUSY, "not responding")
         return failure
 
-    def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None]) -> Any:
+    def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None], *, is_long: bool = False) -> Any:
         """Run a blocking call for a thread that also serves other disks, and abandon it after a short timeout.
 
         The timeout doubles with each consecutive abandoned call, so that a retry succeeds on a disk that is only slow.
@@ -74,6 +75,7 @@ class Disk:
         Args:
             call: The call. Its exceptions propagate.
             undo: Receives the result if the call succeeds after it was abandoned.
+            is_long: Whether the call may take any time, as long as none of its file operations stalls.
 
         Returns:
             The result of the call.
@@ -86,11 +88,12 @@ class Disk:
         if self.queue is None or self.queue.is_on_loop:
             return call()
         future: Future[Any] = Future()
-        thread = threading.Thread(target=self.queue.track, args=(lambda: _complete(future, call, undo),), daemon=True)
+        run = partial(_complete, future, call, undo)
+        thread = threading.Thread(target=run if is_long else partial(self.queue.track, run), daemon=True)
         thread.start()
         deadline = monotonic() + self._call_timeout_s
         while not wait([future], STALL_POLL_INTERVAL_S).done:
-            if (self.is_stalled or monotonic() >= deadline) and future.cancel():
+            if (self.is_stalled or (not is_long and monotonic() >= deadline)) and future.cancel():
                 self._abandoned_call = thread
                 self._call_timeout_s *= 2
                 raise self.unavailable_error()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from odradek.storage.env import posix
-from odradek.storage.env.disk import Disk
+from odradek.storage.env.disk import MIN_CALL_TIMEOUT_S, Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
 from odradek.storage.limits import ResourceLimit
@@ -156,3 +156,13 @@ async def test_queued_swap_renames_wait_for_space_in_order(
     await asyncio.to_thread(harness.fs.unlink, f"{tmp_path}/filler")
     await harness.written()
     assert sorted(os.listdir(tmp_path)) == ["index", "log"]
+
+
+def test_long_call_is_neither_abandoned_nor_a_stall(tmp_path: Path) -> None:
+    disk = Disk(str(tmp_path), is_isolated=True)
+
+    def recover() -> float:
+        threading.Event().wait(MIN_CALL_TIMEOUT_S + 0.1)
+        return disk.queue.blocked_seconds
+
+    assert disk.run_unless_stalled(recover, lambda result: None, is_long=True) == 0
