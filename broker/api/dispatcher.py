@@ -292,7 +292,8 @@ class _DispatchedRequest(PendingRequest):
         self.delay(operation, self._entry.route.is_pipelined and (quotas is None or not quotas.is_throttled))
 
     def _on_large_response(self, response: Any) -> None:
-        get_run_queue().add(partial(self._on_response, response))  # completing the operation took long enough
+        # Completing the operation took long enough, and the run queue may be due in this event loop iteration.
+        asyncio.get_running_loop().call_soon(get_run_queue().add, partial(self._on_response, response))
 
     def _on_response(self, response: Any) -> None:
         try:
@@ -346,7 +347,10 @@ class RequestDispatcher:
         api_versions_route = routes[ApiKey.API_VERSIONS]
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
         slots, rebalance_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS), asyncio.Semaphore(MAX_LARGE_REQUESTS)
-        self._routes = {int(key): _RouteEntry(route, stats, rebalance_slots if key in _REBALANCE_APIS else slots) for key, route in routes.items()}
+        self._routes = {
+            int(key): _RouteEntry(route, stats, rebalance_slots if key in _REBALANCE_APIS else slots)
+            for key, route in routes.items()
+        }
 
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request. See `Dispatcher.execute`."""

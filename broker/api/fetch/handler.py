@@ -27,7 +27,13 @@ from time import monotonic_ns
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.sessions import FINAL_EPOCH, INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
+from odradek.broker.api.fetch.sessions import (
+    FINAL_EPOCH,
+    INITIAL_EPOCH,
+    CachedPartition,
+    FetchSession,
+    FetchSessionCache,
+)
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
@@ -117,7 +123,9 @@ class FetchApi:
         codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
         return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec),)
 
-    def fetch(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch | Awaitable[FetchResult | DelayedFetch]:
+    def fetch(
+        self, request: FetchParams, context: RequestContext
+    ) -> FetchResult | DelayedFetch | Awaitable[FetchResult | DelayedFetch]:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
         if len(request.partitions) > PARTITIONS_PER_STEP and request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             return self._fetch_in_steps(request, context)
@@ -459,6 +467,7 @@ class _FetchReader:
             leader_id, leader_epoch = leader
             result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
             self.leader_ids.add(leader_id)
+        result.pre_encode(self._context.api_version)
         return result
 
     def _discard(self, result: PartitionResult) -> None:

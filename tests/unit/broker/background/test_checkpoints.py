@@ -254,8 +254,8 @@ async def test_concurrent_purges_are_serialized(harness: CheckpointHarness, monk
 async def test_idle_producers_expire(harness: CheckpointHarness) -> None:
     partition = harness.host.create("t")
     partition.append(batch(producer_id=5, producer_epoch=0, base_sequence=0))
-    harness.checkpoints.expire_producers()
+    await harness.checkpoints.expire_producers()
     assert len(list(partition.log.active_producers())) == 1
     harness.host.clock.wall_ms += 2 * 86_400_000
-    harness.checkpoints.expire_producers()
+    await harness.checkpoints.expire_producers()
     assert list(partition.log.active_producers()) == []
