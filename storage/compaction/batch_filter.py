@@ -74,7 +74,7 @@ class CleanedTransactionMetadata:
             self._consume_aborted_up_to(batch.last_offset)
         if not batch.attributes & TRANSACTIONAL_BIT:
             return False
-        if batch.producer_id in self._ongoing_aborted:
+        if self._is_aborted(batch.producer_id, batch.last_offset):
             self._producers_with_aborted_data.add(batch.producer_id)
             return True
         self._ongoing_committed.add(batch.producer_id)
@@ -89,7 +89,8 @@ class CleanedTransactionMetadata:
         if control_type is None:
             return True
         if control_type == ControlRecordType.ABORT:
-            aborted_txn = self._ongoing_aborted.pop(batch.producer_id, None)
+            is_aborted = self._is_aborted(batch.producer_id, batch.last_offset)
+            aborted_txn = self._ongoing_aborted.pop(batch.producer_id) if is_aborted else None
             if aborted_txn is None or batch.producer_id not in self._producers_with_aborted_data:
                 return True
             self._producers_with_aborted_data.remove(batch.producer_id)
@@ -101,13 +102,22 @@ class CleanedTransactionMetadata:
             self._ongoing_committed.remove(batch.producer_id)
         return False
 
+    def _is_aborted(self, producer_id: int, offset: int) -> bool:
+        txn = self._ongoing_aborted.get(producer_id)
+        if txn is not None and txn.last_offset < offset:  # a crash has lost the marker
+            del self._ongoing_aborted[producer_id]
+            self._producers_with_aborted_data.discard(producer_id)
+            return False
+        return txn is not None
+
     def _consume_aborted_up_to(self, offset: int) -> None:
         while (
             self._next_aborted_index < len(self._aborted_txns)
             and self._aborted_txns[self._next_aborted_index].first_offset <= offset
         ):
             txn = self._aborted_txns[self._next_aborted_index]
-            self._ongoing_aborted.setdefault(txn.producer_id, txn)
+            if not self._is_aborted(txn.producer_id, offset):
+                self._ongoing_aborted[txn.producer_id] = txn
             self._next_aborted_index += 1
 
 

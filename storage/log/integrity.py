@@ -16,10 +16,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptSnapshot, DiskFull, StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.state import LogState
-from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
+from odradek.storage.log.txn_rescan import TxnRescan, create_txn_checker
 from odradek.storage.segment.damage import (
     MAX_EPOCH,
     MISSING_BATCHES,
@@ -35,7 +34,6 @@ from odradek.storage.segment.quarantine import mark_damaged, quarantine
 from odradek.storage.segment.scan import IndexBuilder, SegmentScan
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.segment.snapshots import LogSnapshot
-from odradek.storage.segment.txn_check import TxnIndexChecker
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
 from odradek.storage.stats import LoadProgress
 
@@ -66,6 +64,7 @@ class SegmentCheck:
         self._index_builder = self._create_index_builder()
         previous = state.segments.floor(segment.base_offset - 1)
         self._txns_at_start = () if previous is None else previous.open_txns
+        self._rescan = TxnRescan(state, segment)
         self._txns_at_end: tuple[tuple[int, int], ...] | None = None
         self._new_txn_index_path = f"{segment.txn_index.path}.{id(self):x}.tmp"  # checks may run concurrently
         self._writes: deque[Callable[[], None]] = deque()  # filled at the end of the scan
@@ -86,7 +85,7 @@ class SegmentCheck:
 
     def is_valid(self) -> bool:
         """Return whether the segment is still part of the log. If not, discard the check and its errors."""
-        return not self._state.is_closed and self._snapshot.is_valid(self._state)
+        return not self._state.is_closed and self._snapshot.is_valid(self._state) and self._rescan.is_valid(self._state)
 
     def run_step(self) -> bool:
         """Check about 1 MiB or write one correction, and return whether more remains. Blocks; may run in any thread.
@@ -129,8 +128,17 @@ class SegmentCheck:
         scan = SegmentScan(items, self._index_builder, txns.on_batch, on_damage, self._progress, latest_epoch=MAX_EPOCH)
         while scan.run(WINDOW_BYTES):
             yield True
+        if txns.needs_earlier_segments:
+            self._rescan.is_started = True
+            yield True
+            for checker in self._rescan.run(decode_aborted_txns(stored)):
+                txns = checker
+                yield True
         next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
-        is_gap_damage = (self._expects_no_gap or not self._has_valid_indexes) and not self._state.config.is_compact
+        if self._state.config.is_compact:
+            is_gap_damage = self._expects_no_gap and has_abort_in(stored, next_offset, self._end_offset)
+        else:
+            is_gap_damage = self._expects_no_gap or not self._has_valid_indexes
         if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
         if any(_is_loss(damage) for damage in self._damage):
@@ -217,9 +225,9 @@ class SegmentCheck:
         self.apply()
 
     def run_unless_damaged(self) -> bool:
-        """Like `run`, but return False instead of making a correction that needs an fsync."""
+        """Like `run`, but return False instead of making a correction that needs an fsync or other segments."""
         while self.run_step():
-            if self._writes:
+            if self._writes or self._rescan.is_started:
                 return False
         self.apply()
         return True
@@ -244,27 +252,9 @@ def ensure_trusted(state: LogState, segments: Iterable[LogSegment]) -> bool:
     return is_trusted
 
 
-def create_txn_checker(
-    fs: FileSystem,
-    directory: str,
-    base_offset: int,
-    stored: Sequence[AbortedTxn],
-    open_txns: Sequence[tuple[int, int]] | None = None,
-) -> TxnIndexChecker:
-    """Return a checker that starts from the producer snapshot and the previous segment's `open_txns`, if they exist."""
-    producers = open_txns
-    if base_offset:
-        with suppress(FileNotFoundError, CorruptSnapshot):
-            entries = decode_snapshot(fs.read_file(snapshot_path(directory, base_offset)))
-            producers = [(entry.producer_id, entry.current_txn_first_offset) for entry in entries]
-            if open_txns is not None:  # a snapshot still lists the transactions that compaction has removed
-                remaining = dict(open_txns)
-                producers = [
-                    (producer_id, offset if offset < 0 else max(offset, remaining[producer_id]))
-                    for producer_id, offset in producers
-                    if offset < 0 or producer_id in remaining
-                ]
-    return TxnIndexChecker(base_offset, stored, producers)
+def has_abort_in(txn_index: bytes, first_offset: int, end_offset: int) -> bool:
+    """Return whether an index names a marker in the range. Compaction removes the entry before the marker."""
+    return any(first_offset <= txn.last_offset < end_offset for txn in decode_aborted_txns(txn_index))
 
 
 def correct_txn_index(state: LogState, segment: LogSegment, entries: Sequence[AbortedTxn]) -> None:

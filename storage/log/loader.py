@@ -35,7 +35,7 @@ from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SU
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.env.fs import DirEntry, File
 from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
-from odradek.storage.log.integrity import SegmentCheck, correct_txn_index, create_txn_checker
+from odradek.storage.log.integrity import SegmentCheck, correct_txn_index
 from odradek.storage.log.producer_replay import (
     abort_lost_transactions,
     rebuild_producer_state,
@@ -46,6 +46,7 @@ from odradek.storage.log.recovery import FlushEvidence, SegmentRecovery, quarant
 from odradek.storage.log.state import LogState
 from odradek.storage.log.swap import complete_swaps, remove_temp_files
 from odradek.storage.log.truncation import truncate_fully
+from odradek.storage.log.txn_rescan import TxnRescan, create_txn_checker
 from odradek.storage.producers.snapshot import filter_snapshot_offsets, remove_stray_snapshots, take_snapshot
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
@@ -200,6 +201,7 @@ class LoadParameters(NamedTuple):
     high_watermark: int = 0
     had_clean_shutdown: bool = False
     is_recovery_point_lost: bool = False
+    cleaner_offset: int = 0
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -282,7 +284,14 @@ def _collect_evidence(
     # The high watermark is checkpointed more often, and does not pass records that must be flushed.
     is_watermark_flushed = config.flush_on_append or config.flush_messages == 1 or parameters.is_recovery_point_lost
     flushed_offset = likely_offset if is_watermark_flushed else recovery_point
-    return FlushEvidence(False, flushed_offset, min(recovery_point, high_watermark), likely_offset, damaged_segments)
+    return FlushEvidence(
+        False,
+        flushed_offset,
+        min(recovery_point, high_watermark),
+        likely_offset,
+        damaged_segments,
+        parameters.cleaner_offset,
+    )
 
 
 def _list_or_create_dir(state: LogState) -> list[DirEntry]:
@@ -441,6 +450,8 @@ def _validate_active(state: LogState, segment: LogSegment, evidence: FlushEviden
     """Validate the active segment after a clean shutdown, without replaying its batches into the producer state."""
     txns = create_txn_checker(state.fs, state.path, segment.base_offset, segment.txn_index.entries())
     SegmentRecovery(state, segment, evidence, txns.on_damage).run(txns.on_batch, progress, latest_epoch=MAX_EPOCH)
+    if txns.needs_earlier_segments:
+        *_, txns = TxnRescan(state, segment).run(segment.txn_index.entries())
     correct_txn_index(state, segment, txns.entries())
 
 

@@ -15,7 +15,7 @@ from odradek.config.views import LONG_MAX
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.errors import SPACE_ERRNOS, CorruptRecord, NoSpaceForRecovery
-from odradek.storage.log.integrity import record_damage, restore_batch
+from odradek.storage.log.integrity import has_abort_in, record_damage, restore_batch
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.damage import (
     MAX_EPOCH,
@@ -27,7 +27,9 @@ from odradek.storage.segment.damage import (
     is_torn_write,
     iter_segment,
 )
+from odradek.storage.segment.indexes import TIME_ENTRY
 from odradek.storage.segment.log_file import BatchCallback, BatchView
+from odradek.storage.segment.names import LOG_SUFFIX, TIME_INDEX_SUFFIX
 from odradek.storage.segment.quarantine import mark_damaged, move_to_quarantine, quarantine
 from odradek.storage.segment.recovery import recover_segment
 from odradek.storage.segment.scan import SegmentScanResult
@@ -49,6 +51,8 @@ class FlushEvidence(NamedTuple):
     """The highest log end offset that was recorded."""
     damaged_segments: Collection[int]
     """Base offsets of the segments in which damage was kept before."""
+    cleaner_offset: int = 0
+    """The cleaner has written and flushed the segments that start below this offset."""
 
 
 class SegmentRecovery:
@@ -89,13 +93,17 @@ class SegmentRecovery:
             max_epoch=state.epochs.latest_epoch if is_epoch_known else MAX_EPOCH,
             likely_end_offset=evidence.likely_end_offset if self._end_offset is None else -1,
         )
+        indexed_timestamp = self._read_indexed_timestamp()  # before the index is rebuilt
         result = recover_segment(
             segment, on_batch, progress, latest_epoch=latest_epoch, items=items, on_damage=self._on_damage
         )
         next_offset = max([result.next_offset, *[damage.end_offset or 0 for damage in self._kept]])
-        expects_no_gap = not state.config.is_compact and (
-            segment.base_offset in evidence.damaged_segments or self._may_have_lost_marker()
-        )
+        expects_no_gap = segment.base_offset in evidence.damaged_segments or self._may_have_lost_marker()
+        if expects_no_gap and state.config.is_compact:
+            # The cleaner flushes a segment with its indexes, so they match unless a crash caused the gap.
+            expects_no_gap = indexed_timestamp not in (None, segment.largest_timestamp) or has_abort_in(
+                segment.txn_index.read_bytes(), next_offset, self._end_offset or 0
+            )
         if segment is state.segments.active and next_offset < evidence.min_end_offset:
             self._keep(DamagedRange(segment.size, 0, next_offset, evidence.likely_end_offset, MISSING_BATCHES))
             next_offset = evidence.likely_end_offset
@@ -108,6 +116,20 @@ class SegmentRecovery:
             mark_damaged(state.fs, state.path, segment.base_offset)
         segment.is_trusted = True
         return result._replace(next_offset=next_offset)
+
+    def _read_indexed_timestamp(self) -> int | None:
+        """Return the last timestamp in a compacted topic's time index, or None if it says nothing about a crash."""
+        state, segment = self._state, self._segment
+        is_flushed = self._is_flushed or segment.base_offset < self._evidence.cleaner_offset
+        if is_flushed or self._end_offset is None or not state.config.is_compact:
+            return None
+        try:
+            entry = state.fs.read_file(segment.log.path.removesuffix(LOG_SUFFIX) + TIME_INDEX_SUFFIX)[
+                -TIME_ENTRY.size :
+            ]
+        except FileNotFoundError:
+            return None
+        return int(TIME_ENTRY.unpack(entry)[0]) if len(entry) == TIME_ENTRY.size else -1
 
     def _may_have_lost_marker(self) -> bool:
         """A crash can lose a rolled segment's last batches but keep later ones, whose commit would expose an abort."""

@@ -32,6 +32,7 @@ class TxnIndexChecker:
         self._min_first_offsets = {producer_id: base_offset for producer_id, offset in ordered if offset < 0}
         self._entries: list[AbortedTxn] = []
         self._has_missing_entries = False
+        self.needs_earlier_segments = False  # an entry is missing, and the batches of this segment cannot determine it
 
     def on_batch(self, header: BatchHeader, batch: memoryview) -> None:
         """Track an intact batch. The arguments are those of a `BatchCallback`."""
@@ -55,6 +56,8 @@ class TxnIndexChecker:
             if self._min_first_offsets.get(producer_id, 0) <= stored.first_offset <= first_offset:
                 first_offset = stored.first_offset
             stable_offset = min(stable_offset, stored.last_stable_offset)
+        elif not self._is_start_known:
+            self.needs_earlier_segments = True
         if first_offset < offset:
             self._has_missing_entries |= stored is None
             self._entries.append(AbortedTxn(producer_id, first_offset, offset, stable_offset))

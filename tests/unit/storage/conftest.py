@@ -42,7 +42,7 @@ def open_log(fs, clock, rng, tmp_path) -> Callable[..., PartitionLog]:
     """Return a function that opens the test's log. Each call simulates a restart."""
 
     def opener(*, clean: bool = False, **options) -> PartitionLog:
-        names = {"recovery_point", "log_start_offset", "high_watermark", "topic_id", "stats"}
+        names = {"recovery_point", "log_start_offset", "high_watermark", "cleaner_offset", "topic_id", "stats"}
         open_args = {name: options.pop(name) for name in names & options.keys()}
         return PartitionLog.open(
             fs, clock, rng, str(tmp_path / "t-0"), TP, LogConfig(**options), clean=clean, **open_args

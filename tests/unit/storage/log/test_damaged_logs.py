@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.config.views import LogConfig
+from odradek.config.views import CleanerConfig, LogConfig
+from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
@@ -19,6 +20,7 @@ from tests.support.sim.logs import (
     append,
     append_marker,
     batch,
+    batch_headers,
     fill,
     read_all,
     read_base_offsets,
@@ -28,6 +30,7 @@ from tests.support.sim.logs import (
 SIZE = len(batch())
 CONFIG = {"segment_bytes": 10 * SIZE, "index_interval_bytes": 2 * SIZE}
 FLUSHED = {"recovery_point": 25, "high_watermark": 25}
+COMPACT = {"cleanup_policy": frozenset({"compact"})}
 BASE_OFFSET, LENGTH, EPOCH, MAGIC, DELTA, COUNT, VALUE = 7, 10, 13, 16, 25, 59, 80
 any_shutdown = pytest.mark.parametrize("clean", [True, False])
 
@@ -354,3 +357,72 @@ def test_transaction_that_compaction_removed_needs_no_index_entry(open_log, file
     for check in open_log(clean=True).plan_checks(lambda segment: True):
         check.run()
     assert not file(2, "txnindex").exists()
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize("lost_snapshots", [(1, 2), (1, 2, 3), (1, 2, 3, 5)])
+@pytest.mark.parametrize("first_read", [2, 3])
+def test_read_from_the_middle_of_a_transaction_without_index_and_snapshots(
+    open_log, file, is_sealed, lost_snapshots, first_read
+):
+    log = open_log()
+    append(log)
+    for sequence in range(3):
+        log.roll()
+        append(log, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+    append_marker(log, 8, is_abort=True)
+    if is_sealed:
+        log.roll()
+    log.close()
+    content = file(3, "txnindex").read_bytes()
+    for path in (file(3, "txnindex"), *(file(offset, "snapshot") for offset in lost_snapshots)):
+        path.unlink()
+    log = open_log(clean=True, recovery_point=5, high_watermark=5)
+    assert [aborted_at(log, offset) for offset in (first_read, 1, 0)] == [[(8, 1)], [(8, 1)], []]
+    assert file(3, "txnindex").read_bytes() == content
+
+
+def compact(log, fs, clock):
+    dirty_range = log.compaction.compute_dirty_range(None, NOW)
+    task = log.compaction.create_task(dirty_range, now_ms=NOW, cleaner_config=CleanerConfig(dedupe_buffer_size=1 << 16))
+    assert log.compaction.install(clean_segments(task, fs, clock, report=lambda *progress: None))
+
+
+@pytest.mark.parametrize("emptied", [(), ("txnindex",), ("txnindex", "timeindex")])
+def test_abort_marker_lost_between_segments_of_a_compacted_topic(open_log, file, fs, clock, emptied):
+    log = open_log(**COMPACT)
+    for sequence, is_abort in enumerate((True, False, True)):
+        append(log, timestamp=NOW - 1, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+        append_marker(log, 8, is_abort=is_abort)
+        log.roll()
+    log.close_without_flush()
+    file(0).write_bytes(file(0).read_bytes()[:-78])
+    for suffix in emptied:
+        file(0, suffix).write_bytes(b"")
+    for clean in (False, False, True):
+        log = open_log(clean=clean, high_watermark=6, **COMPACT)
+        assert [aborted_at(log, offset) for offset in (0, 1, 2)] == [[(8, 0)], [], []]
+        log.close()
+    log = open_log(clean=True, high_watermark=6, **COMPACT)
+    compact(log, fs, clock)
+    assert [header.base_offset for header in batch_headers(read_all(log)) if header.record_count] == [2, 3, 5]
+
+
+@pytest.mark.parametrize("lost_files", ["none", "*.snapshot", "*index"])
+def test_gap_that_compaction_left_in_a_transaction_is_no_damage(open_log, file, fs, clock, lost_files):
+    log = open_log(segment_bytes=2 * SIZE, **COMPACT)
+    append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
+    fill(log, [NOW + 1, NOW + 2])
+    append_marker(log, 8, is_abort=False)
+    log.roll()
+    compact(log, fs, clock)
+    assert read_base_offsets(log) == [0, 2, 3] and file(2).exists()
+    log.close_without_flush()
+    for path in list(file(0).parent.glob(lost_files)):
+        path.unlink()
+    for _ in range(2):
+        log = open_log(**COMPACT)
+        assert aborted_at(log, 0) == [] and not Path(log.path, "quarantine").exists()
+        log.close_without_flush()
+    file(0, "timeindex").write_bytes(b"")
+    assert aborted_at(open_log(cleaner_offset=4, **COMPACT), 0) == []
