@@ -224,7 +224,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     state.epochs.load()
     files = {entry.name: entry for entry in entries if entry.is_file}
     if len(files) < len(entries):
-        _warn_non_regular_files(state, entries)
+        _check_non_regular_files(state, entries)
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
     segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
     has_quarantine = any(entry.is_dir and entry.name == QUARANTINE_DIR for entry in entries)
@@ -303,8 +303,15 @@ def _list_or_create_dir(state: LogState) -> list[DirEntry]:
         return []
 
 
-def _warn_non_regular_files(state: LogState, entries: Sequence[DirEntry]) -> None:
-    """Warn about pipes, directories and dangling links that are named like segment files."""
+def _check_non_regular_files(state: LogState, entries: Sequence[DirEntry]) -> None:
+    """Warn about pipes, directories and dangling links that are named like segment files.
+
+    Raises:
+        OSError: No `.log` is a regular file. Starting an empty log would discard their records once they are restored.
+    """
+    logs = [entry for entry in entries if entry.name.endswith(LOG_SUFFIX) and parse_segment_file(entry.name)]
+    if logs and not any(entry.is_file for entry in logs):
+        raise OSError(f"{os.path.join(state.path, logs[0].name)} is not a regular file")
     for entry in entries:
         if not entry.is_file and parse_segment_file(entry.name) is not None:
             logger.warning("skipping non-regular file path=%s", os.path.join(state.path, entry.name))

@@ -180,6 +180,9 @@ FIELD_CASES = (
     FieldCase(
         "timestamp_scan_window_bytes", None, (("odradek.log.timestamp.scan.window.bytes", 1),), 65_536, ("1",) * 4
     ),
+    FieldCase(
+        "max_decompressed_batch_bytes", None, (("odradek.log.max.decompressed.batch.bytes", 1),), 67_108_864, ("1",) * 4
+    ),
     FieldCase("tail_cache_bytes", None, (("odradek.log.tail.cache.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("writeback_window_bytes", None, (("odradek.log.writeback.window.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("page_cache_budget_bytes", None, (("odradek.log.page.cache.budget.bytes", 1),), None, ("0",) * 4),

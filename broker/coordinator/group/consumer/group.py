@@ -237,7 +237,7 @@ class ConsumerGroup:
                 self.resolved_regexes[r].topics
                 for r, count in regex_counts.items()
                 if count > 0 and r in self.resolved_regexes
-            )
+            ),
         )
 
     @property
