@@ -90,12 +90,13 @@ async def move_scenario(broker: MovingBroker) -> None:
     await broker.wait_until_idle()
     assert broker.log_dir_name(broker.partition) == "b"
     append_next_batch(broker, 0)
-    for number in range(16):
+    for number in range(64):  # enough for the next move to outlast a checkpoint
         append_next_batch(broker, number)
     await broker.wait_until_visible()
     await broker.moves.alter(TP, path(broker, "c"))
     await append_while_moving(broker, 8)
     await broker.checkpoints.checkpoint_all()  # this recovery point must not apply to the directory's next future log
+    assert broker.log_dir_name(broker.partition) == "b", "the move completed before it could be cancelled"
     await broker.moves.alter(TP, path(broker, "b"))
     assert not broker.moves.active_moves()
     await broker.moves.alter(TP, path(broker, "c"))
