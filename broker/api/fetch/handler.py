@@ -161,6 +161,7 @@ class DelayedFetch(DelayedOperation):
         "_may_wait",
         "_reader",
         "_request",
+        "_reserved_count",
         "_session",
         "_stale",
         "_unread",
@@ -173,7 +174,8 @@ class DelayedFetch(DelayedOperation):
         self._context = context
         self._session = session
         self._reader = _FetchReader(api, request, context)
-        self._may_wait = request.max_wait_ms > 0 and session.size > 0 and not api.is_stopping
+        self._reserved_count = api.sessions.reserve_wait(session) if request.max_wait_ms > 0 else 0
+        self._may_wait = self._reserved_count > 0 and not api.is_stopping
         self._unread = _in_reverse_order(session.active)  # the rest of the current pass
         self._stale: set[Any] = set()  # the partitions of the next pass
 
@@ -225,6 +227,8 @@ class DelayedFetch(DelayedOperation):
     def cancel(self) -> None:
         """Leave the purgatory and the session, and release the regions that no response owns."""
         super().cancel()
+        self._api.sessions.release_wait(self._reserved_count)
+        self._reserved_count = 0
         self._reader.release()
         if self._session.fetch is self:
             self._session.fetch = None

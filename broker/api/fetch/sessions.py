@@ -225,6 +225,7 @@ class FetchSessionCache:
         self._new_session_id = new_session_id
         self._now_ms = now_ms
         self._sessions: dict[int, FetchSession] = {}  # least recently used first
+        self._waiting_partition_count = 0
         self.evicted_count = 0
 
     def __len__(self) -> int:
@@ -283,6 +284,25 @@ class FetchSessionCache:
             session.is_cached = True
             session.last_used_ms = self._now_ms()
             self._sessions[session.id] = session
+
+    def reserve_wait(self, session: FetchSession) -> int:
+        """Count the partitions that a delayed fetch keeps in memory, even if its session is not or no longer cached.
+
+        Args:
+            session: The fetch's session. A cached one may use twice the limit, which sessionless fetches cannot fill.
+
+        Returns:
+            The count to pass to `release_wait`, or 0 if the fetch must respond without waiting.
+        """
+        if self._waiting_partition_count + session.size > self._limit.maximum * (2 if session.is_cached else 1):
+            self._limit.hit_count += 1
+            return 0
+        self._waiting_partition_count += session.size
+        return session.size
+
+    def release_wait(self, count: int) -> None:
+        """Release the `count` partitions that `reserve_wait` returned."""
+        self._waiting_partition_count -= count
 
     def _make_space(self, session: FetchSession, added_count: int) -> bool:
         """Return whether a session is within the partition limits, after evicting idle sessions if necessary."""

@@ -12,11 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK
+from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.config.views import LogConfig
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.region import FileRegion
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
@@ -392,3 +394,15 @@ async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: Par
     partition.append(batch())
     await wait_until(lambda: bool(pending_fetch.responses))
     assert offsets(partition_responses(pending_fetch.responses[0])[0]) == [0]
+
+
+async def test_sessionless_fetch_does_not_wait_above_the_partition_limit(hosted: PartitionHost) -> None:
+    hosted.create("a")
+    fetcher = Fetcher(hosted)
+    fetcher.api.sessions = FetchSessionCache(4, count(1).__next__, lambda: 0.0, ResourceLimit("", 1))
+    request = FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[fetch_topic("a", fetch_partition(0, 0))])
+    for _ in range(2):
+        waiting = fetcher.begin(request, VERSION)
+        assert isinstance(waiting, DelayedOperation)
+        assert not isinstance(fetcher.begin(request, VERSION), DelayedOperation)
+        waiting.cancel()
