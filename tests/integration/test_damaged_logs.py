@@ -96,7 +96,7 @@ def test_damaged_group_name_in_a_sealed_segment_is_reported(broker, has_valid_cr
     position = path.read_bytes().index(b"readers") - 1
     patch_batch(path, 0, position, b"\x7f") if has_valid_crc else flip_bits(path, position, 0x40)
     with start(broker) as client:
-        assert_reported(broker, OFFSETS, "cannot load" if has_valid_crc else "offsets=0-0")
+        assert_reported(broker, OFFSETS, "coordinator" if has_valid_crc else "offsets=0-0")
         assert has_valid_crc or fetch_committed(client, "readers", "t")[0] == 2
 
 

@@ -90,8 +90,8 @@ def test_replay_gives_the_same_state(steps):
     list(replayed.replay(b"".join(batches)))
     assert summary(replayed) == summary(original)
     assert replayed.first_unstable_offset == original.first_unstable_offset
-    assert {key: list(entry.batches) for key, entry in replayed.producers.items()} == {
-        key: list(entry.batches) for key, entry in original.producers.items()
+    assert {key: repr(entry.batches) for key, entry in replayed.producers.items()} == {
+        key: repr(entry.batches) for key, entry in original.producers.items()
     }
 
 

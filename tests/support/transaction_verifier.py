@@ -67,7 +67,8 @@ class ScriptedVerifier(TransactionVerifier):
             lambda transactional_id: transactional_id in self.completing_ids,
             lambda: self.verification_config,
             lambda: 0.0,
-            self._record_backoff,
+            find_isolated_disk=lambda transactional_id: None,
+            sleep=self._record_backoff,
         )
 
     async def _record_backoff(self, duration_s: float) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.support.sim.log_model import StoredBatch
+from tests.support.sim.log_model import StoredBatch, replay
 from tests.support.sim.log_simulation import LogSimulation
 
 
@@ -96,6 +96,11 @@ def _adopt_recovered(sim: LogSimulation, recovered: list[StoredBatch], durable: 
             appended[batch.base] = batch  # reappeared because a truncation was not durable
     model.appended = sorted(appended.values(), key=lambda batch: batch.base)
     model.stored = recovered
+    for before, after in pairwise(model.appended):
+        if before.last + 1 < after.base and after.base > durable:
+            # Recovery aborts the transactions that are open at a lost tail, because it may have held their markers.
+            producers = replay(batch for batch in model.appended if batch.base < after.base).producers
+            sim.may_lose_producer_state |= any(producer.txn_first_offset >= 0 for producer in producers.values())
     end = log.log_end_offset
     assert end >= (recovered[-1].last + 1 if recovered else log.log_start_offset)
     assert end >= durable or not recovered or recovered[-1].last + 1 == end
