@@ -25,6 +25,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.segment.names import (
     CLUSTER_METADATA_TOPIC,
+    FUTURE_DIR_SUFFIX,
     LOG_SUFFIX,
     META_PROPERTIES,
     QUORUM_STATE,
@@ -189,6 +190,7 @@ class LogReconciler:
         - Otherwise the copy may be incomplete: keep it, but do not serve it.
         """
         registry = self._registry
+        self._delete_unloadable_future_logs()
         conflicts, registry.conflicting_future_logs = registry.conflicting_future_logs, []
         for future_log in [*registry.future_logs.values(), *conflicts]:
             tp = future_log.tp
@@ -208,6 +210,19 @@ class LogReconciler:
                 self._promote(future_log)
             else:
                 logger.error("only an incomplete future log exists partition=%s dir=%s", tp, future_log.log.path)
+
+    def _delete_unloadable_future_logs(self) -> None:
+        """Abandon the moves whose copy cannot be loaded, unless the current log is missing or damaged too."""
+        for log_dir in self._registry.dirs:
+            for tp, offline_log in list(log_dir.offline_logs.items()):
+                log = self._registry.logs.get(tp)
+                if not offline_log.path.endswith(FUTURE_DIR_SUFFIX) or log is None or log.damaged_ranges():
+                    continue
+                logger.warning("abandoning move partition=%s dir=%s", tp, offline_log.path)
+                try:
+                    self._renamer.delete_offline_log(tp, log_dir, 0)
+                except StorageFailure as failure:
+                    self._registry.handle_log_dir_failure(log_dir, failure)
 
     def _prepare_to_resume_move(self, future_log: FutureLog) -> None:
         current_log = self._registry.logs[future_log.tp]
