@@ -61,8 +61,6 @@ def test_verify_reports_no_error_after_any_shutdown(
         # Ignore "identity" findings, because the simulation does not give `meta.properties` real cluster IDs.
         findings = LogDirVerifier(PosixFileSystem(), simulation.directories).run().findings
         relevant = [finding for finding in findings if finding.kind != "identity"]
-        if simulation.may_lose_producer_state:  # a transaction aborted at a gap has no marker until `odradek repair`
-            relevant = [finding for finding in relevant if finding.kind not in ("txnindex", "snapshot-state")]
         errors = [finding for finding in relevant if finding.is_error and finding.kind not in EXPECTED_FINDINGS]
         # The clean shutdown file can become durable before the data it covers; startup checks the rest.
         was_interrupted = is_clean and simulation.trace[-1] == "crash in stop"

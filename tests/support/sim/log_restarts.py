@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.support.sim.log_model import StoredBatch, replay
+from odradek.storage.segment.damage import MISSING_BATCHES
+from tests.support.sim.log_model import StoredBatch
 from tests.support.sim.log_simulation import LogSimulation
+
+
+class NeedsRepair(Exception):
+    """Recovery has aborted the transactions that were open at an offset gap. The model ends here."""
 
 
 def stop(sim: LogSimulation) -> None:
@@ -74,6 +79,11 @@ def _verify_recovery(sim: LogSimulation, durable: int, *, expect_exact: bool) ->
         if expect_exact and before.data in known and after.data in known and not is_rolled_between:
             assert known.index(after.data) == known.index(before.data) + 1, (before.header, after.header)
     assert sim.acked_log_start <= log.log_start_offset <= sim.requested_log_start, (sim.acked_log_start, log)
+    if damaged_ranges := log.damaged_ranges():
+        for _, damage in damaged_ranges:
+            assert (damage.reason, damage.size) == (MISSING_BATCHES, 0) and damage.end_offset in bases, damage
+            assert any(batch.header.is_transactional and batch.base < damage.first_offset for batch in model.appended)
+        raise NeedsRepair
     _adopt_recovered(sim, recovered, durable)
 
 
@@ -96,11 +106,6 @@ def _adopt_recovered(sim: LogSimulation, recovered: list[StoredBatch], durable: 
             appended[batch.base] = batch  # reappeared because a truncation was not durable
     model.appended = sorted(appended.values(), key=lambda batch: batch.base)
     model.stored = recovered
-    for before, after in pairwise(model.appended):
-        if before.last + 1 < after.base and after.base > durable:
-            # Recovery aborts the transactions that are open at a lost tail, because it may have held their markers.
-            producers = replay(batch for batch in model.appended if batch.base < after.base).producers
-            sim.may_lose_producer_state |= any(producer.txn_first_offset >= 0 for producer in producers.values())
     end = log.log_end_offset
     assert end >= (recovered[-1].last + 1 if recovered else log.log_start_offset)
     assert end >= durable or not recovered or recovered[-1].last + 1 == end
