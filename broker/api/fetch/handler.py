@@ -71,7 +71,7 @@ REDUCED_FETCH_BYTES: Final = 1024 * 1024
 """The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
 
 DISK_WAIT_MS: Final = 1_000
-"""A fetch without records waits this long for a slow isolated disk, even if its max_wait_ms is lower."""
+"""A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""
 
 _READ_ORDER: Final = attrgetter("order")
 
@@ -346,7 +346,7 @@ class _FetchReader:
         return self._bytes_read >= self._min_bytes
 
     def awaits_disk(self) -> bool:
-        """Return whether the response would be empty only because a disk was slow."""
+        """Return whether the response would be empty only because of a slow disk or a pending segment check."""
         return self._has_busy_read and self.may_await_disk and not self._bytes_read
 
     def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
@@ -428,6 +428,7 @@ class _FetchReader:
                         params.fetch_offset, records
                     )
                 except CheckPending:
+                    self._has_busy_read = True
                     records.region.release()
                     result.region, result.size = None, 0
                     return
