@@ -40,7 +40,7 @@ class LogDeletionQueue:
         self._postponed_renames: list[tuple[LogDir, str, str]] = []  # (log directory, path, target)
 
     def postpone_rename(self, log_dir: LogDir, path: str, target: str) -> None:
-        """Let the purges retry a rename to `-delete` that found no space, and then remove the log."""
+        """Defer a rename to `-delete` that failed with ENOSPC. A later purge retries it and deletes the log."""
         self._postponed_renames.append((log_dir, path, target))
 
     def has_postponed_renames(self, log_dir: LogDir) -> bool:

@@ -9,7 +9,7 @@ The queue's thread runs the operations in order. For the event loop, there are t
 The files therefore lag behind the logs, as if the process had been killed a little earlier. An append is acknowledged
 only after `notify` reports it as written, and other threads wait for earlier operations before they use the directory.
 
-An operation that nobody awaits cannot be undone. It is retried if the disk is full, and any other error
+An asynchronous operation cannot report an error to its caller. The queue retries it on a full disk, and otherwise
 fails the directory. Writes and file creations that find no space are postponed, so that reads and deletions can
 overtake them.
 
@@ -128,7 +128,7 @@ class IoQueue:
         threading.Thread(target=self._run_closes, name="disk", daemon=True).start()
 
     def stop(self) -> None:
-        """Let the thread exit after the queued operations."""
+        """Request shutdown without blocking. The worker threads drain the queue and then exit."""
         self._submit()
         self._submitted.put(None)
         self._closes.put(None)

@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 
 class FlushEvidence(NamedTuple):
-    """What the files of a log directory show about how much of a log was flushed."""
+    """Bounds on a log's flushed and end offsets, derived from its checkpoints and snapshots."""
 
     had_clean_shutdown: bool
     flushed_offset: int
