@@ -51,9 +51,11 @@ _LZ4_FLAGS_MASK: Final = 0xE3  # version, block independence, reserved bit, dict
 _LZ4_REQUIRED_FLAGS: Final = 0x60  # version 1, independent blocks
 _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS: Final = 0x8F  # every bit but the block size id
 _LZ4_HAS_CONTENT_SIZE: Final = 0x08
-_LZ4_HAS_CONTENT_CHECKSUM: Final = 0x04
-_LZ4_SEPARATE_CHECKSUM_SIZES: Final = range(16 * 1024, 2 * 1024 * 1024)
-"""Frame sizes whose content checksum is verified with xxhash, which is twice as fast as the lz4 package's XXH32."""
+_LZ4_GO_HEADER: Final = _LZ4_MAGIC + b"\x64\x70\xb9"
+"""The frame header that Go clients write: blocks of up to 4 MiB, and a content checksum."""
+_LZ4_SINGLE_BLOCK_PREFIX: Final = Struct("<7sI")  # frame header, block size
+_LZ4_SINGLE_BLOCK_SUFFIX: Final = Struct("<II")  # end mark, content checksum
+_LZ4_SINGLE_BLOCK_OVERHEAD: Final = _LZ4_SINGLE_BLOCK_PREFIX.size + _LZ4_SINGLE_BLOCK_SUFFIX.size
 
 _GZIP_INPUT_CHUNK_SIZE: Final = 64 * 1024
 """Input is fed in chunks because zlib copies all unused input at the end of every gzip member."""
@@ -327,19 +329,29 @@ def _decompress_lz4(data: memoryview, output: _Output) -> None:
         raise CorruptBatch("lz4 payload does not begin with a frame")
     if header[4] & _LZ4_FLAGS_MASK != _LZ4_REQUIRED_FLAGS or header[5] & _LZ4_BLOCK_DESCRIPTOR_RESERVED_BITS:
         raise CorruptBatch("lz4 frame needs version 1, independent blocks, no dictionary and clear reserved bits")
-    if (
-        header[4] & (_LZ4_HAS_CONTENT_SIZE | _LZ4_HAS_CONTENT_CHECKSUM) != _LZ4_HAS_CONTENT_CHECKSUM
-        or len(data) not in _LZ4_SEPARATE_CHECKSUM_SIZES
-        or header != fix_lz4_header_checksum(header)
-    ):
+    content = _try_decompress_lz4_block(data, output.next_chunk_size()) if header == _LZ4_GO_HEADER else None
+    if content is None:
         _decompress_lz4_frame(data, output)
-        return
-    frame = bytearray(data[:-4])  # the same frame without its content checksum
-    frame[4] ^= _LZ4_HAS_CONTENT_CHECKSUM
-    frame[:_LZ4_MIN_HEADER_SIZE] = fix_lz4_header_checksum(frame[:_LZ4_MIN_HEADER_SIZE])
-    _decompress_lz4_frame(memoryview(frame), output)
-    if _library("xxhash").xxh32_intdigest(output.getvalue()) != int.from_bytes(data[-4:], "little"):
-        raise CorruptBatch("lz4 payload does not match its content checksum")
+    else:
+        output.write(content)
+
+
+def _try_decompress_lz4_block(frame: memoryview, max_size: int) -> bytes | None:
+    """Return the content of a valid frame that has one compressed block and a content checksum, otherwise None.
+
+    The block decoder and xxhash together are a third faster than the frame decoder, which also reports all errors.
+    """
+    size = len(frame) - _LZ4_SINGLE_BLOCK_OVERHEAD
+    if not 0 < size <= _CHUNK_SIZE or _LZ4_SINGLE_BLOCK_PREFIX.unpack_from(frame)[1] != size:
+        return None
+    lz4 = _library("lz4.block")
+    end = len(frame) - _LZ4_SINGLE_BLOCK_SUFFIX.size
+    try:
+        content: bytes = lz4.decompress(frame[end - size : end], min(max_size, _LZ4_MAX_RATIO * size))
+    except lz4.LZ4BlockError:  # corrupt, or larger than max_size
+        return None
+    is_valid = _LZ4_SINGLE_BLOCK_SUFFIX.unpack_from(frame, end) == (0, _library("xxhash").xxh32_intdigest(content))
+    return content if is_valid else None
 
 
 def _decompress_lz4_frame(data: memoryview, output: _Output) -> None:

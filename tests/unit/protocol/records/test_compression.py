@@ -207,3 +207,31 @@ def test_lz4_content_checksum_is_verified_at_every_frame_size(size: int) -> None
     for payload in (*damaged, frame[:-4], frame + frame[-4:]):
         with pytest.raises(CorruptBatch):
             decompress(CompressionType.LZ4, payload)
+
+
+def go_lz4_frame(content: bytes) -> bytes:
+    """Compress as Go clients do, which declare 4 MiB blocks even for small batches."""
+    encoder = lz4.frame.LZ4FrameCompressor(lz4.frame.BLOCKSIZE_MAX4MB, block_linked=False, content_checksum=True)
+    return encoder.begin() + encoder.compress(content) + encoder.flush()
+
+
+@pytest.mark.parametrize("content", [b"", *PAYLOADS, TEXT * 8, TEXT * 30], ids=len)
+def test_lz4_frame_of_a_go_client_is_decompressed_up_to_the_size_limit(content: bytes) -> None:
+    frame = go_lz4_frame(content)
+    assert decompress(CompressionType.LZ4, frame, max_size=len(content)) == content
+    for max_size in (len(content) // 2, len(content) - 1) if content else ():
+        with pytest.raises(DecompressedTooLarge):
+            decompress(CompressionType.LZ4, frame, max_size=max_size)
+
+
+def test_damaged_lz4_frame_of_a_go_client_is_accepted_only_if_the_frame_decoder_accepts_it() -> None:
+    frame = go_lz4_frame(TEXT[:1000])
+    flipped = [frame[:at] + bytes([frame[at] ^ bit]) + frame[at + 1 :] for at in range(len(frame)) for bit in (1, 0x80)]
+    for payload in (*flipped, *(frame[:size] for size in range(len(frame)))):
+        try:
+            expected = lz4.frame.decompress(payload)
+        except RuntimeError:
+            with pytest.raises(CorruptBatch):
+                decompress(CompressionType.LZ4, payload)
+        else:
+            assert decompress(CompressionType.LZ4, payload) == expected
