@@ -15,9 +15,9 @@ from __future__ import annotations
 import asyncio
 import mmap
 from collections import OrderedDict
-from contextlib import suppress
 from typing import Final, Protocol
 
+from odradek._platform import advise_huge_pages
 from odradek.storage.limits import ResourceLimit
 
 POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
@@ -136,8 +136,7 @@ class RequestMemory:
         end = size + -size % mmap.PAGESIZE
         if len(self._ordinary.holders) + len(self._oversized.holders) > MAX_UNTRIMMED_BUFFERS and end < len(buffer):
             buffer.madvise(mmap.MADV_DONTNEED, end)
-            with suppress(KeyError, OSError):  # only Linux has huge pages, which round the usage up to 2 MiB
-                buffer.madvise(vars(mmap)["MADV_NOHUGEPAGE"])
+            advise_huge_pages(buffer, enabled=False)  # they would round the usage up to 2 MiB
         return buffer
 
     def release_buffer(self, buffer: mmap.mmap) -> None:

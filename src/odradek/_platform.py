@@ -272,15 +272,16 @@ def evict_pages(fd: int, position: int, size: int) -> None:
         os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
 
-def use_huge_pages(mapping: mmap.mmap) -> None:
-    """Ask the kernel to back memory with transparent huge pages. Does nothing if they are unavailable.
+def advise_huge_pages(mapping: mmap.mmap, *, enabled: bool) -> None:
+    """Ask the kernel to use or avoid transparent huge pages. Does nothing if they are unavailable.
 
     Args:
         mapping: An anonymous memory mapping.
+        enabled: Whether to back the mapping with huge pages.
     """
     if sys.platform == "linux" and hasattr(mmap, "MADV_HUGEPAGE"):
         with suppress(OSError):
-            mapping.madvise(mmap.MADV_HUGEPAGE)
+            mapping.madvise(mmap.MADV_HUGEPAGE if enabled else mmap.MADV_NOHUGEPAGE)
 
 
 # --- preallocation and direct I/O ---

@@ -83,8 +83,8 @@ def rebuild_batch(
         max_timestamp = max(max_timestamp, timestamp)
         delta = encode_varint(timestamp - base_timestamp)
         remaining_fields = record.data[int(record.offset_delta_start) : int(record.end)]
-        payload.extend(encode_varint(1 + len(delta) + len(remaining_fields)) + _RECORD_ATTRIBUTES + delta)
-        payload.extend(remaining_fields)
+        payload += encode_varint(1 + len(delta) + len(remaining_fields)) + _RECORD_ATTRIBUTES + delta
+        payload += remaining_fields
     codec = attributes & CODEC_MASK
     new_header = BatchHeader(  # three times faster than _replace
         header.base_offset, 0, header.partition_leader_epoch, header.magic, 0, attributes, header.last_offset_delta,

@@ -8,8 +8,8 @@ untouched pages use no memory.
 The map starts as a dict of whole keys, which is faster but needs seven times the memory. When the dict exceeds its
 budget, its entries move to the table for the rest of the pass.
 
-A bitmap of two bytes per slot records which offsets were replaced. The cleaner drops those records without
-looking up their keys, and a batch that has no other records without decompressing it.
+A bitmap of two bytes per slot records which offsets were replaced. Within its range, the cleaner filters records
+without looking up their keys, and drops a batch of replaced records without decompressing it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import mmap
 import sys
 from typing import TYPE_CHECKING, Final
 
-from odradek._platform import use_huge_pages
+from odradek._platform import advise_huge_pages
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -50,7 +50,7 @@ class OffsetMap:
         assert self.slot_count > 0, memory_bytes
         assert sys.hash_info.width >= 64, "compaction requires a 64-bit Python"
         self._table = mmap.mmap(-1, self.slot_count * SLOT_BYTES, mmap.MAP_PRIVATE)
-        use_huge_pages(self._table)  # avoids a TLB miss per lookup
+        advise_huge_pages(self._table, enabled=True)  # avoids a TLB miss per lookup
         self._words = memoryview(self._table).cast("q")
         self._dict: dict[bytes, int] = {}
         self._free_dict_bytes = dict_bytes  # the table is in use unless this is positive
@@ -97,9 +97,13 @@ class OffsetMap:
         high, low = hash_key(key)
         return self._find(high, low)[1]
 
+    def is_in_bitmap(self, first_offset: int, last_offset: int) -> bool:
+        """Return whether `is_replaced` is exact for every offset in an inclusive range."""
+        return self._bitmap_start <= first_offset <= last_offset < self._bitmap_end
+
     def is_replaced(self, first_offset: int, last_offset: int) -> bool:
         """Return True if `put` replaced every offset in an inclusive range, or False if that is not known."""
-        if not self._bitmap_start <= first_offset <= last_offset < self._bitmap_end:
+        if not self.is_in_bitmap(first_offset, last_offset):
             return False
         bit: i64 = first_offset - self._bitmap_start
         last_bit: i64 = last_offset - self._bitmap_start
@@ -114,10 +118,10 @@ class OffsetMap:
     def _find(self, high: i64, low: i64) -> tuple[int, int]:
         """Return the word index and offset of the matching slot, or the index of the first empty slot and -1."""
         words = self._words
-        slot: i64 = high % self.slot_count
-        step: i64 = low % self.slot_count
-        for attempt in range(_HASH_PROBES + self.slot_count):
-            slot = (slot + (step if attempt < _HASH_PROBES else 1)) % self.slot_count
+        slot_count: i64 = self.slot_count
+        slot, step = high % slot_count, low % slot_count
+        for attempt in range(_HASH_PROBES + slot_count):
+            slot = (slot + (step if attempt < _HASH_PROBES else 1)) % slot_count
             index = slot * _SLOT_WORDS
             slot_high: i64 = words[index]
             if slot_high == high and low == words[index + 1]:

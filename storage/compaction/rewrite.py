@@ -392,6 +392,7 @@ class _Cleaner:
         is_mapped = self._task.first_dirty_offset <= batch.last_offset <= offset_map.latest_offset
         if is_mapped and offset_map.is_replaced(batch.base_offset, batch.last_offset):
             return None
+        is_in_bitmap = is_mapped and offset_map.is_in_bitmap(batch.base_offset, batch.last_offset)
         retained = array("I")  # positions in `data`; a list of views would take 30 times the memory
         data, has_tombstone = b"", False
         for record in batch.records(INT_MAX):
@@ -400,10 +401,9 @@ class _Cleaner:
                 offset = batch.base_offset + record.offset_delta
                 if is_mapped and offset_map.is_replaced(offset, offset):
                     continue
-                if offset <= offset_map.latest_offset and not (
-                    self._is_latest_for_key(record.key(), offset)
-                    and (decision.retain_tombstones or not record.is_tombstone)
-                ):
+                is_latest = (is_in_bitmap and record.has_key()) or self._is_latest_for_key(record.key(), offset)
+                is_expired = record.is_tombstone and not decision.retain_tombstones
+                if offset <= offset_map.latest_offset and (is_expired or not is_latest):
                     continue
             retained.append(record.start)
             data, has_tombstone = record.data, has_tombstone or record.is_tombstone
