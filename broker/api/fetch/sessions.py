@@ -25,6 +25,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
 from odradek.storage.env.clock import Rng
 from odradek.storage.limits import ResourceLimit
+from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 
 NO_SESSION_ID: Final = 0
 INITIAL_EPOCH: Final = 0
@@ -33,7 +34,6 @@ MAX_EPOCH: Final = 2**31 - 1
 EVICTABLE_AFTER_IDLE_MS: Final = 120_000
 MAX_UNKNOWN_PARTITIONS: Final = 1_000
 """A session may have this many more partitions than the broker."""
-MAX_TOPIC_NAME_LENGTH: Final = 249
 
 
 class CachedPartition:
@@ -129,7 +129,7 @@ class FetchSession:
         for params in request.partitions:
             if params.topic is not topic:
                 topic = params.topic
-                self.has_invalid_topic |= len(params.topic) > MAX_TOPIC_NAME_LENGTH
+                self.has_invalid_topic |= len(params.topic) > MAX_TOPIC_LENGTH
                 partitions = self.topics.setdefault(params.topic, {})
             cached = partitions.get(params.index)
             if cached is None:
