@@ -240,7 +240,7 @@ class LogDirMonitor:
             disk.allocate_emergency_space()
         if space.usable_bytes < min_free_bytes:
             disk.is_full = True
-        elif disk.is_full and space.usable_bytes >= min_free_bytes + disk.emergency_bytes:
+        elif disk.postponed_renames or (disk.is_full and space.usable_bytes >= min_free_bytes + disk.emergency_bytes):
             try:
                 disk.is_full = disk.is_blocked or not log_dir.try_write()  # inodes or a quota may still be exhausted
             except OSError as error:

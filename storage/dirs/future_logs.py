@@ -69,6 +69,8 @@ class FutureLogManager:
         assert tp not in self._registry.future_logs, tp
         if log_dir.disk.is_unresponsive:  # an abandoned creation may yet remove a directory with this partition's name
             raise log_dir.disk.unavailable_error()
+        if current_log.path in current_log.disk.postponed_renames:  # a crash would leave two future logs
+            raise current_log.disk.unavailable_error()
         self._sync_previous_drop(tp)
         path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
         log_dir.ensure_present()

@@ -29,7 +29,7 @@ from odradek.storage.checkpoints.metadata_files import (
     write_meta_properties,
 )
 from odradek.storage.env.clock import Rng
-from odradek.storage.env.disk_fs import find_disk
+from odradek.storage.env.disk_fs import DiskFileSystem, find_disk
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DirLocked, DiskFull, StorageFailure
 from odradek.storage.segment.names import (
@@ -164,7 +164,7 @@ class LogDir:
             raise StorageFailure(reason, self.path) from error
 
     def try_write(self) -> bool:
-        """Create and remove a small file. Blocking; may run in any thread.
+        """Create and remove a small file, and retry postponed renames. Blocking; may run in any thread.
 
         Returns:
             False if the disk is full.
@@ -179,7 +179,9 @@ class LogDir:
             return False
         finally:
             self._fs.unlink(probe_path)
-        return True
+        if isinstance(self._fs, DiskFileSystem):
+            self._fs.retry_renames(self.disk)
+        return not self.disk.postponed_renames
 
     def ensure_present(self) -> None:
         """Verify that the path still refers to the opened directory. Blocking; may run in any thread.

@@ -46,6 +46,8 @@ class Disk:
         self.emergency_bytes = 0  # the target size; 0 during startup, which may use all of it
         self.waiting_bytes = 0  # size of the Produce requests that wait for this disk
         self.max_waiting_bytes = 0
+        self.postponed_renames: dict[str, str] = {}  # from a partition directory's new path to its actual one
+        self._rename_lock = threading.RLock()
         self._emergency_lock = threading.Lock()
         self._call_timeout_s = MIN_CALL_TIMEOUT_S
         self._abandoned_call: threading.Thread | None = None
@@ -99,6 +101,30 @@ class Disk:
                 raise self.unavailable_error()
         self._call_timeout_s = MIN_CALL_TIMEOUT_S
         return future.result()
+
+    def run_on_path(self, call: Callable[[str], Any], path: str) -> Any:
+        """Pass a path to a call, with the old name of its partition directory if the rename is postponed."""
+        if not self.postponed_renames:
+            return call(path)
+        with self._rename_lock:
+            renames = self.postponed_renames
+            new = next((new for new in renames if (path + os.sep).startswith(new + os.sep)), None)
+            return call(path if new is None else renames[new] + path[len(new) :])
+
+    def record_rename(self, source: str, target: str, is_postponed: bool) -> None:
+        """Update `postponed_renames` after a partition directory was renamed, or its rename found no space."""
+        with self._rename_lock:
+            actual = self.postponed_renames.get(source, source)
+            if is_postponed and actual != target:
+                self.postponed_renames[target] = actual
+            self.postponed_renames.pop(source, None)
+
+    def retry_renames(self, rename: Callable[[str, str], None]) -> None:
+        """Call `rename` with the source and target of each postponed rename. Its errors propagate."""
+        with self._rename_lock:
+            for target, source in list(self.postponed_renames.items()):
+                rename(source, target)
+                del self.postponed_renames[target]
 
     def run_with_emergency_space(self, call: Callable[[], Any], path: str, is_essential: bool = False) -> Any:
         """Run an idempotent operation, releasing emergency space for as long as it finds the disk full.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
@@ -32,28 +33,20 @@ def find_disk(fs: FileSystem, path: str) -> Disk:
     return Disk(path) if disk is _NO_DISK else disk
 
 
-def _route(
-    name: str,
-    *,
-    is_read: bool = False,
-    is_essential: bool = False,
-    before: Callable[[IoQueue, str], None] | None = None,
-) -> Any:
+def _route(name: str, *, is_read: bool = False, before: Callable[[IoQueue, str], None] | None = None) -> Any:
     """Turn a PosixFileSystem method whose first argument is a path into a DiskFileSystem method."""
 
     def routed(self: DiskFileSystem, path: str, *args: Any, **kwargs: Any) -> Any:
         disk = self.disk_for(path)
-        call = partial(
-            disk.run_with_emergency_space, partial(getattr(self.posix, name), path, *args, **kwargs), path, is_essential
-        )
-        queue = disk.queue
+        method, queue = getattr(self.posix, name), disk.queue
         if queue is None:
-            return call()
+            return disk.run_with_emergency_space(partial(method, path, *args, **kwargs), path)
 
         def run() -> Any:
             if before is not None:
                 before(queue, path)
-            return call()
+            call = partial(disk.run_on_path, lambda actual: method(actual, *args, **kwargs), path)
+            return disk.run_with_emergency_space(call, path)
 
         return queue.run(run, path, is_read=is_read)
 
@@ -84,7 +77,8 @@ class DiskFileSystem:
     def open(self, path: str, *, create: bool = False, writable: bool = True) -> File:
         """Open a file. The event loop may get one whose opening is still queued."""
         disk = self.disk_for(path)
-        open_file = partial(_open, disk, partial(self.posix.open, path, create=create, writable=writable), path)
+        open_path = partial(self.posix.open, create=create, writable=writable)
+        open_file = partial(_open, disk, partial(disk.run_on_path, open_path, path), path)
         if disk.queue is None:
             return open_file()
         file = QueuedFile(disk.queue, path, self._pinned_files)
@@ -97,12 +91,12 @@ class DiskFileSystem:
             file.queue.ensure_created(file.path)
         file.attach(open_file())
         if was_postponed:  # the fsync that was meant to cover the new directory entry may have overtaken it
-            self.posix.sync_dir(os.path.dirname(file.path))
+            self.disk_for(file.path).run_on_path(self.posix.sync_dir, os.path.dirname(file.path))
 
     def open_direct(self, path: str) -> DirectFile | None:
         """Open an existing file with O_DIRECT; return None if the file system does not support it."""
         disk = self.disk_for(path)
-        open_file = partial(self.posix.open_direct, path)
+        open_file = partial(disk.run_on_path, self.posix.open_direct, path)
         direct_file = open_file() if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
         if direct_file is None:
             return None
@@ -120,20 +114,29 @@ class DiskFileSystem:
         if sync or disk.queue is None or not disk.queue.is_on_loop:
             self._write_file(path, data, sync=sync)
         else:
-            disk.queue.run(partial(self._write_unless_full, disk, path, data), path)
+            disk.queue.run(partial(self._write_unless_full, path, data), path)
 
-    def _write_unless_full(self, disk: Disk, path: str, data: bytes) -> None:
+    def _write_unless_full(self, path: str, data: bytes) -> None:
         """Omit a file that need not survive a crash, because waiting for space would block reads and deletions."""
         try:
-            disk.run_with_emergency_space(partial(self.posix.write_file, path, data, sync=False), path)
+            self._write_file(path, data, sync=False)
         except DiskFull:
-            self.posix.unlink(path)
+            self.unlink(path)
 
     def rename(self, source: str, target: str) -> None:
-        """Rename atomically. A queued rename of a `.swap` file waits for space like the creation of `target`."""
-        queue = self.disk_for(source).queue
-        if queue is None or not source.endswith(".swap"):
-            self._rename(source, target)
+        """Rename atomically.
+
+        A queued rename that finds no space does not block the queue. That of a `.swap` file waits like the creation of
+        `target`. A partition directory is accessed under its old name until `retry_renames` succeeds.
+        """
+        disk = self.disk_for(source)
+        queue, rename = disk.queue, partial(self._rename, disk, source, target)
+        if queue is None:
+            rename()
+        elif not source.endswith(".swap"):
+            is_partition_dir = os.path.dirname(source) == disk.path
+            postpone = partial(disk.record_rename, source, target, True) if is_partition_dir else None
+            queue.run(rename, source, when_full=postpone)
         else:
             file = QueuedFile(queue, target, self._pinned_files)
             file.is_rename_target = True
@@ -142,7 +145,36 @@ class DiskFileSystem:
     def _rename_in_order(self, source: str, target: QueuedFile) -> None:
         if target not in target.queue.find_uncreated(target.path):  # otherwise it is the oldest postponed operation
             target.queue.ensure_renamed(os.path.dirname(source))
-        self._rename(source, target.path)
+        self._rename(self.disk_for(source), source, target.path)
+
+    def _rename(self, disk: Disk, source: str, target: str) -> None:
+        def rename(actual_source: str) -> None:
+            if actual_source != target:  # otherwise this reverses a postponed rename
+                disk.run_on_path(partial(self.posix.rename, actual_source), target)
+            if actual_source != source:
+                disk.record_rename(source, target, False)
+
+        if disk.queue is not None:
+            disk.queue.ensure_created(source)
+        disk.run_with_emergency_space(partial(disk.run_on_path, rename, source), source, True)
+
+    def retry_renames(self, disk: Disk) -> None:
+        """Durably perform a disk's postponed renames. Blocking; may run in any thread except the event loop's.
+
+        Args:
+            disk: The disk, which is marked as full if a rename still finds no space.
+
+        Raises:
+            OSError: A rename or fsync failed for another reason.
+        """
+
+        def rename(source: str, target: str) -> None:
+            if self.posix.exists(source):  # otherwise its topic was deleted
+                disk.run_with_emergency_space(partial(self.posix.rename, source, target), source, True)
+                self.posix.sync_dir(disk.path)
+
+        with suppress(DiskFull):
+            disk.retry_renames(rename)
 
     def lock(self, path: str) -> DirLock:
         """Lock a log directory, whose emergency space may be used from then on."""
@@ -163,7 +195,6 @@ class DiskFileSystem:
 
     make_dirs = _route("make_dirs")
     remove_dir = _route("remove_dir")
-    _rename = _route("rename", is_essential=True, before=IoQueue.ensure_created)
     set_mtime_ms = _route("set_mtime_ms")
     sync_dir = _route("sync_dir", before=IoQueue.ensure_renamed)
     unlink = _route("unlink", before=IoQueue.cancel_creation)

@@ -67,6 +67,7 @@ class _Operation:
         self.data = bytearray()
         self.batch_number = 0
         self.is_cleanup = False  # runs even if the directory has failed
+        self.when_full: Callable[[], None] | None = None  # replaces `call` if that finds no space and is not awaited
         self.is_read = False
         self.is_open = False  # opens `file`, and may create it
         self.waiter: SimpleQueue[tuple[Any, Exception | None]] | None = None
@@ -152,13 +153,16 @@ class IoQueue:
 
     # --- any thread ---
 
-    def run(self, call: Callable[[], Any], path: str, *, is_read: bool = False) -> Any:
+    def run(
+        self, call: Callable[[], Any], path: str, *, is_read: bool = False, when_full: Callable[[], None] | None = None
+    ) -> Any:
         """Run an operation after the queued ones.
 
         Args:
             call: The operation. Its exceptions propagate while it is awaited.
             path: The file or directory, for error messages.
             is_read: Whether the operation changes nothing.
+            when_full: Runs instead of a retry if the operation was left in the queue and finds no space.
 
         Returns:
             The result of the call, or None if the event loop left a change in the queue.
@@ -167,7 +171,9 @@ class IoQueue:
             DiskBusy: The event loop cannot wait for a read any longer.
         """
         if self.is_on_loop:
-            return self._run_with_deadline(_Operation(call, path), is_read)
+            operation = _Operation(call, path)
+            operation.when_full = when_full
+            return self._run_with_deadline(operation, is_read)
         number = self._last_number
         if self._processed_number < number and get_ident() != self._queue_thread:
             with self._condition:
@@ -407,9 +413,12 @@ class IoQueue:
         thread = get_ident()
         started = self._call_starts[thread] = monotonic()
         error = self._attempt(operation)
+        if operation.when_full is not None and isinstance(error, DiskFull):
+            operation.when_full()
+            error = None
         while operation.file is None and isinstance(error, DiskFull):
             sleep(RETRY_INTERVAL_S)
-            self._retry_postponed()  # a directory cannot be renamed before its files are created
+            self._retry_postponed()  # the operation may need a file that is not created yet
             self._call_starts[thread] = started
             error = self._attempt(operation)
         del self._call_starts[thread]

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.storage.env.io_queue import MAX_WAIT_S
 from tests.crash.disk_faults.harness import HIGH_WATERMARKS, KAFKA_STORAGE_ERROR, TOPIC, DiskFaultHarness
 from tests.support import batches, log_dirs, offsets
 from tests.support.admin import set_configs
@@ -309,3 +310,24 @@ def test_rolls_that_overtook_unwritten_batches_leave_no_offset_gap(harness: Disk
     for base_offset in (2, 3):
         (harness.bad / f"{TOPIC}-{writer.partition}/{base_offset:020}.log").touch()
     harness.restart()
+
+
+@pytest.mark.parametrize("is_source", [True, False], ids=["source", "destination"])
+def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion(
+    harness: DiskFaultHarness, is_source: bool
+) -> None:
+    other, moved = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "600000"}, count=1)
+    client, destination = harness.client, harness.good if is_source else harness.bad
+    moved = moved if is_source else harness.writers_in(harness.good)[0]
+    log_dirs.create_in(client, "doomed", harness.bad)
+    harness.disk.fail_renames(f"/{TOPIC}-{moved.partition}" if is_source else "-future", delay_s=2 * MAX_WAIT_S)
+    assert log_dirs.move(client, destination, TOPIC, moved.partition) == 0
+    eventually(lambda: harness.metric("odradek_log_dir_full") == 1)
+    client.delete_topic("doomed")
+    eventually(lambda: not list(harness.bad.glob("doomed*")))
+    for writer in (other, moved):
+        writer.check(client)
+    harness.disk.free()
+    log_dirs.wait_until_only_in(client, destination, TOPIC, moved.partition)
+    eventually(lambda: not list(destination.glob("*-future")))
+    harness.assert_recovers()

@@ -56,9 +56,9 @@ class InjectedDisk:
     def exhaust_inodes(self) -> None:
         self.path.with_suffix(".nocreate").touch()
 
-    def fail_renames(self, pattern: str) -> None:
-        """Make renames fail with ENOSPC until `free`, if the source ends with a glob pattern."""
-        self.path.with_suffix(".norename").symlink_to(f"*{pattern}")
+    def fail_renames(self, pattern: str, delay_s: float = 0) -> None:
+        """Make renames fail with ENOSPC after a delay until `free`, if the source ends with a glob pattern."""
+        self.path.with_suffix(".norename").symlink_to(f"{delay_s} *{pattern}")
 
     def fail_syncs(self) -> None:
         """Make fdatasync fail with ENOSPC, as on a full thin-provisioned volume."""
@@ -76,7 +76,10 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
             return bool(args[1] & os.O_CREAT) and is_active("nocreate") and not os.access(path, os.F_OK)
         if name == "rename":
             with suppress(FileNotFoundError):
-                return fnmatch(path, os.readlink(f"{root}.norename")) and os.access(path, os.F_OK)
+                delay_s, pattern = os.readlink(f"{root}.norename").split(" ", 1)
+                if fnmatch(path, pattern) and os.access(path, os.F_OK):
+                    time.sleep(float(delay_s))
+                    return True
         return (name in ALLOCATING_CALLS and is_active("full")) or (name == "fdatasync" and is_active("nosync"))
 
     def call(*args: Any, **kwargs: Any) -> Any:

@@ -31,7 +31,7 @@ from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.batching import BatchingJob, CoalescingJob
-from odradek.broker.runtime.descriptors import retry_transient
+from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.future_logs import RetiredLog
 from odradek.storage.dirs.log_dir import LogDir
@@ -185,7 +185,7 @@ class FutureLogSwapper:
 
     async def _promote(self, move: LogDirMove, retired: RetiredLog) -> None:
         try:
-            await self._dir_syncer.sync(move.source)
+            await self._sync_source_rename(move)
             self._ensure_logs_available(move)
             log = self._logs.promote_future_log(move.tp, retired)
         except (StorageFailure, LogClosed) as failure:
@@ -194,7 +194,7 @@ class FutureLogSwapper:
             if not move.source_log.is_closed:
                 # Appends must stay paused while the log has a name that startup would delete.
                 await retry_transient(lambda: self._logs.restore_retired_log(move.tp, retired))
-                await self._dir_syncer.sync(move.source)
+                await retry_transient_io(partial(self._sync_source_rename, move))
             raise
         if move.is_resumed and log.config.is_compact:
             # A resumed move may have been suspended while its destination directory was offline, and the old log may
@@ -202,6 +202,12 @@ class FutureLogSwapper:
             # cleaner must start from the beginning.
             self._logs.set_cleaner_checkpoint(move.tp, log.log_start_offset)
         move.partition.replace_log(log)
+
+    async def _sync_source_rename(self, move: LogDirMove) -> None:
+        """Make the current log's rename durable, or raise a transient StorageFailure if it found no space."""
+        await self._dir_syncer.sync(move.source)
+        if move.source_log.path in move.source.disk.postponed_renames:
+            raise move.source.disk.unavailable_error()
 
     def _ensure_logs_available(self, move: LogDirMove) -> None:
         """Raise LogClosed unless both the current log and the future log are still available."""
