@@ -198,6 +198,7 @@ def build_log_manager_config(resolver: ConfigResolver) -> LogManagerConfig:
         recovery_threads_per_data_dir=get("num.recovery.threads.per.data.dir"),
         dir_failure_timeout_ms=get("log.dir.failure.timeout.ms"),
         dir_stall_timeout_ms=get("odradek.log.dir.stall.timeout.ms"),
+        dir_startup_timeout_ms=get("odradek.log.dir.startup.timeout.ms"),
         dir_min_free_bytes=get("odradek.log.dir.min.free.bytes"),
         producer_id_expiration_ms=get("producer.id.expiration.ms"),
         producer_id_expiration_check_interval_ms=get("producer.id.expiration.check.interval.ms"),
@@ -389,17 +390,16 @@ def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
     """Return the log directories as normalized absolute paths.
 
     Raises:
-        InvalidConfig: Two entries refer to the same directory, directly or through symlinks, so its logs would be
-            opened twice.
+        InvalidConfig: Two entries have the same path. LogManager resolves symlinks, because a hung disk can block that.
     """
     key = log_dirs_key(resolver)
-    paths_by_real_path: dict[str, str] = {}
+    paths: list[str] = []
     for entry in resolver.get(key):
         path = os.path.abspath(entry)
-        if (real_path := os.path.realpath(path)) in paths_by_real_path:
+        if path in paths:
             raise invalid_value(key, ",".join(resolver.get(key)), f"the directory {path} is listed twice")
-        paths_by_real_path[real_path] = path
-    return tuple(paths_by_real_path.values())
+        paths.append(path)
+    return tuple(paths)
 
 
 def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:

@@ -162,6 +162,7 @@ class LogManagerConfig(NamedTuple):
     recovery_threads_per_data_dir: int = 2
     dir_failure_timeout_ms: int = 30_000
     dir_stall_timeout_ms: int = 5_000
+    dir_startup_timeout_ms: int = 30_000
     dir_min_free_bytes: int = -1
     producer_id_expiration_ms: int = 86_400_000
     producer_id_expiration_check_interval_ms: int = 600_000

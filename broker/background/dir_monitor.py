@@ -26,6 +26,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
@@ -255,27 +256,43 @@ class DiskStallMonitor:
         logs: Log manager that owns the directories.
         partitions: Notified when a disk's state changes.
         executors: Stop waiting for a stalled disk at shutdown.
-        timeout_ms: The age at which an operation is overdue.
+        config: Provides the ages at which an operation is overdue, and at which startup abandons its directory.
     """
 
-    def __init__(self, logs: LogManager, partitions: PartitionManager, executors: Executors, timeout_ms: int) -> None:
+    def __init__(
+        self, logs: LogManager, partitions: PartitionManager, executors: Executors, config: LogManagerConfig
+    ) -> None:
         self._queues = {log_dir: log_dir.disk.queue for log_dir in logs.dirs if log_dir.disk.queue is not None}
         self._partitions = partitions
         self._executors = executors
-        self._timeout_s = timeout_ms / 1000
+        self._timeout_s = config.dir_stall_timeout_ms / 1000
+        self._startup_timeout_s = config.dir_startup_timeout_ms / 1000
+        self._has_started = False
         self._blocked_dirs: set[LogDir] = set()
         self._timer: asyncio.TimerHandle | None = None
         self.while_blocked: Callable[[], None] = lambda: None  # called by every check that finds a blocked disk
         self.is_stopping = False  # a stalled directory then goes offline, so that the others can close cleanly
 
-    def start(self) -> None:
-        """Isolate the disks. Until then, startup waits for them."""
+    def watch_startup(self) -> None:
+        """Abandon any disk that hangs before `start`. Its operations then fail, which takes its directory offline."""
+        if self._queues:
+            self._check()
+
+    def limit_waits(self) -> None:
+        """Apply the startup timeout to the calling thread, which uses all disks, instead of the previous caller."""
         for queue in self._queues.values():
+            queue.limit_waits(self._startup_timeout_s)
+
+    def start(self) -> None:
+        """Isolate the disks. Until then, startup waits for them up to its timeout."""
+        self._has_started = True
+        for log_dir, queue in self._queues.items():
             queue.start(asyncio.get_running_loop(), self._partitions.handle_storage_failure)
+            if queue.is_abandoned:
+                self._partitions.handle_log_dir_failure(log_dir, log_dir.disk.unavailable_error())
         if self._queues:
             # Freeing a large block raises glibc's trim threshold, so that queued writes reuse pages without faults.
             bytes(MAX_QUEUED_BYTES)
-            self._check()
 
     def close(self) -> None:
         """Stop the queues, after the logs have been closed."""
@@ -295,6 +312,11 @@ class DiskStallMonitor:
                 logger.warning("log directory stalled dir=%s blocked_s=%.1f", log_dir.path, seconds)
             elif was_stalled and not disk.is_stalled:
                 logger.info("log directory responds again dir=%s", log_dir.path)
+            if not self._has_started:
+                if queue.is_abandoned or seconds >= self._startup_timeout_s or (self.is_stopping and disk.is_stalled):
+                    queue.abandon()
+                    self._executors.abandon(log_dir.path)
+                continue
             if disk.is_blocked != (log_dir in self._blocked_dirs):
                 self._blocked_dirs ^= {log_dir}
                 for partition in self._partitions:

@@ -86,9 +86,9 @@ class LogRecoveryManager:
         """
         self._started_ns = self._monotonic_ns()
         loaders = self._logs.begin_loading(config_for)
-        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.discover_logs) for loader in loaders))
+        await asyncio.gather(*(self._run(loader, [loader.discover_logs]) for loader in loaders))
         self._logs.resolve_duplicate_logs()
-        await asyncio.gather(*(self._executors.run_io(loader.log_dir.path, loader.mark_in_use) for loader in loaders))
+        await asyncio.gather(*(self._run(loader, [loader.mark_in_use]) for loader in loaders))
         self._progress_timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
             await asyncio.gather(*map(self._load_dir, loaders))
@@ -97,13 +97,20 @@ class LogRecoveryManager:
             self._ended_ns = self._monotonic_ns()
         self._logs.finish_loading()
 
+    async def _run(self, loader: LogDirLoader, calls: Sequence[Callable[[], None]]) -> None:
+        """Run a loading phase in threads, unless the directory has failed. Its disk may be abandoned meanwhile."""
+        try:
+            if loader.failure is None:
+                await self._executors.run_parallel(loader.log_dir.path, calls)
+        except StorageFailure as failure:
+            loader.failure = failure
+            loader.stop()
+
     async def _load_dir(self, loader: LogDirLoader) -> None:
         workers = [loader.add_worker() for _ in range(self.thread_count)]
         path = loader.log_dir.path
-        await self._executors.run_parallel(
-            path, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]]
-        )
-        if loader.log_count and not loader.is_stopped:
+        await self._run(loader, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]])
+        if loader.log_count and not loader.is_stopped and loader.failure is None:
             logger.info(
                 "logs loaded dir=%s count=%d clean=%s scanned_bytes=%d truncated_bytes=%d took_s=%.3f",
                 *(path, loader.log_count, loader.had_clean_shutdown),

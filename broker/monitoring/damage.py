@@ -1,9 +1,11 @@
-"""Lists the partitions that need `odradek repair`, for the metrics and the status page."""
+"""Lists the partitions that need `odradek repair`, for the metrics, the status page and `/healthz`."""
 
 from __future__ import annotations
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.storage.types import TopicPartition
+
+MAX_NAMED_PARTITIONS = 5
 
 
 def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartition, str]:
@@ -20,3 +22,18 @@ def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartit
     for log_dir in logs.dirs:
         damaged.update((tp, log.reason) for tp, log in log_dir.offline_logs.items())
     return damaged
+
+
+def describe_storage_problems(components: MonitoredComponents) -> list[str]:
+    """Return sentences that name the unavailable log directories and damaged partitions in `components`."""
+    problems = [
+        str(log_dir.disk.unavailable_error()) if log_dir.is_online else f"Log directory {log_dir.path} is offline."
+        for log_dir in components.log_manager.dirs
+        if not log_dir.is_online or log_dir.disk.is_stalled or log_dir.disk.is_full
+    ]
+    damaged = [tp for tp in find_damaged_partitions(components) if not components.log_manager.is_recovery_postponed(tp)]
+    if damaged:
+        names = ", ".join(map(str, damaged[:MAX_NAMED_PARTITIONS]))
+        unnamed_count = len(damaged) - MAX_NAMED_PARTITIONS
+        problems.append(f"Damaged partitions: {names}{f' and {unnamed_count} more' if unnamed_count > 0 else ''}.")
+    return problems

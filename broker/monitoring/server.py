@@ -9,6 +9,7 @@ from functools import partial
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpServer
 from odradek.broker.monitoring.lag.monitor import LagMonitor
@@ -56,7 +57,7 @@ class MonitoringServer:
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
         routes = metrics_and_health_routes(
-            self._scrape, lambda: components.not_ready_reason, [log_dir.disk for log_dir in components.log_manager.dirs]
+            self._scrape, lambda: components.not_ready_reason, partial(describe_storage_problems, components)
         )
         if self._status_page_enabled:
             routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}

@@ -76,9 +76,7 @@ class Executors:
         pool = self._io_pools.get(log_dir)
         if pool is None:
             pool = self._io_pools[log_dir] = ThreadPoolExecutor(IO_THREADS_PER_DIR, thread_name_prefix="io")
-        future = asyncio.get_running_loop().run_in_executor(pool, call)
-        self._running[future] = log_dir
-        future.add_done_callback(self._running.pop)
+        future = self._track(asyncio.get_running_loop().run_in_executor(pool, call), log_dir)
         try:
             await asyncio.wait([future])  # not shield(), which since Python 3.14 logs a late failure a second time
             if future.cancelled():
@@ -88,6 +86,11 @@ class Executors:
             future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
             await asyncio.wait((future,))
             raise
+
+    def _track(self, future: asyncio.Future[T], log_dir: str) -> asyncio.Future[T]:
+        self._running[future] = log_dir
+        future.add_done_callback(self._running.pop)
+        return future
 
     async def run_parallel(self, log_dir: str, calls: Sequence[Callable[[], None]]) -> None:
         """Run long calls concurrently, each in its own thread, and wait for all of them.
@@ -106,11 +109,13 @@ class Executors:
         loop = asyncio.get_running_loop()
         pool = ThreadPoolExecutor(len(calls), thread_name_prefix="recovery")
         try:
-            futures = (loop.run_in_executor(pool, call) for call in calls)
+            futures = [self._track(loop.run_in_executor(pool, call), log_dir) for call in calls]
             outcomes = await asyncio.gather(*futures, return_exceptions=True)
         finally:
             pool.shutdown(wait=False)
         for outcome in outcomes:
+            if isinstance(outcome, asyncio.CancelledError):
+                raise StorageFailure(f"{log_dir} is not responding")
             if isinstance(outcome, BaseException):
                 raise outcome
 

@@ -159,6 +159,7 @@ class Broker:
         if self._shutdown_reason.done():
             return False
         self._shutdown_reason.set_result(reason)
+        self._storage.stall_monitor.is_stopping = True  # startup stops waiting for a stalled disk
         return True
 
     async def stop(self) -> int:

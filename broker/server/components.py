@@ -169,9 +169,7 @@ class StorageComponents:
         self.log_dir_monitor = LogDirMonitor(
             self.logs, self.log_dir_reporter, runtime.executors, log_manager_config.dir_min_free_bytes
         )
-        self.stall_monitor = DiskStallMonitor(
-            self.logs, self.partitions, runtime.executors, log_manager_config.dir_stall_timeout_ms
-        )
+        self.stall_monitor = DiskStallMonitor(self.logs, self.partitions, runtime.executors, log_manager_config)
         self._creation_lock = asyncio.Lock()  # keeps an image from being published while postponed logs are created
 
     async def lock_dirs(self) -> None:
@@ -180,9 +178,14 @@ class StorageComponents:
         stored = None
         with suppress(OSError, CorruptCheckpoint):  # reported when the directory is opened
             stored = read_meta_properties(self.fs, self._runtime.config.metadata_log_dir)
-        self.cluster_id = self.logs.open_dirs(
-            self._runtime.config.node_id, stored.cluster_id if stored else configured_id
-        )
+
+        def open_dirs() -> str:
+            self.stall_monitor.limit_waits()
+            return self.logs.open_dirs(self._runtime.config.node_id, stored.cluster_id if stored else configured_id)
+
+        self.stall_monitor.watch_startup()
+        self.cluster_id = await self.run_metadata_io(open_dirs)  # health probes get a response while a disk hangs
+        self.stall_monitor.limit_waits()
         if configured_id not in (None, self.cluster_id):
             logger.info(
                 "using stored cluster id instead of configured one cluster.id=%s odradek.cluster.id=%s",

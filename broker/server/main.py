@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 import sys
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 import uvloop
 
@@ -98,7 +98,7 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
         await broker.start()
     except STARTUP_ERRORS as failure:
         listener.on_failure(format_startup_error(failure))
-        return 1
+        return _exit_now(1) if broker.has_stuck_threads else 1
     freeze_startup_objects()  # also enables garbage collection, which is disabled during startup
     _check_heap_periodically(FullCollectionPolicy(state_bytes=broker.state_bytes))
     broker.log_started()
@@ -106,12 +106,15 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
     await broker.wait_for_shutdown_request()
     try:
         status = await broker.stop()
-        if not broker.has_stuck_threads:
-            return status
     except TimeoutError:
-        status = 1
+        _exit_now(1)
+    return _exit_now(status) if broker.has_stuck_threads else status
+
+
+def _exit_now(status: int) -> NoReturn:
+    """Exit without waiting for threads, which may be stuck in disk I/O."""
     logging.shutdown()
-    os._exit(status)  # a thread stuck in disk I/O must not prevent the exit
+    os._exit(status)
 
 
 def _check_heap_periodically(policy: FullCollectionPolicy) -> None:

@@ -187,6 +187,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "stalled. Produce requests for it get a retriable error until the operation finishes.",
     ),
     broker_key(
+        "odradek.log.dir.startup.timeout.ms",
+        INT,
+        30_000,
+        Range(100),
+        LOW,
+        "With several log directories, the time that startup waits for one disk operation. The directory then stays "
+        "offline until the next restart. This does not apply to the directory of the metadata log.",
+    ),
+    broker_key(
         "odradek.shutdown.timeout.ms",
         INT,
         20_000,

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Callable, Mapping
+from functools import partial
 from threading import RLock
 from typing import NamedTuple
 
@@ -195,7 +196,8 @@ class LogDir:
         if handle is None:
             return
         try:
-            if not handle.is_same_dir(self.path):
+            is_same_dir, queue = partial(handle.is_same_dir, self.path), self.disk.queue
+            if not (is_same_dir() if queue is None else queue.run(is_same_dir, self.path, is_read=True)):
                 raise StorageFailure(f"log directory {self.path} was removed or replaced", self.path)
             if not self._fs.exists(os.path.join(self.path, META_PROPERTIES)):
                 raise StorageFailure(f"log directory {self.path} was emptied: it has no {META_PROPERTIES}", self.path)
@@ -382,7 +384,7 @@ class LogDir:
 
     def release(self) -> None:
         """Release the lock and the directory handle. The lock file is harmless and is left in place."""
-        if self.disk.queue is not None and self.disk.queue.is_on_loop:
+        if self.disk.queue is not None:
             self.disk.queue.clean_up(self._release)
         else:
             self._release()

@@ -46,7 +46,10 @@ def ensure_distinct_dirs(fs: FileSystem, dirs: Sequence[LogDir]) -> None:
     """Raise InconsistentDirs if two configured paths resolve to the same directory."""
     seen: dict[str, str] = {}
     for log_dir in dirs:
-        canonical = fs.realpath(log_dir.path)
+        try:
+            canonical = fs.realpath(log_dir.path)
+        except OSError:  # opening the directory reports it
+            continue
         if canonical in seen:
             raise InconsistentDirs(f"log directory {log_dir.path} is listed twice in log.dirs")
         seen[canonical] = log_dir.path
@@ -115,7 +118,7 @@ def resolve_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> N
     """
     seen: dict[tuple[TopicPartition, bool], tuple[LogDirLoader, LogToLoad]] = {}
     for loader in loaders:
-        for log_to_load in tuple(loader.logs_to_load):
+        for log_to_load in tuple(loader.logs_to_load) if loader.failure is None else ():
             first_loader, first_log = seen.setdefault((log_to_load.tp, log_to_load.is_future), (loader, log_to_load))
             if first_log is log_to_load:
                 continue

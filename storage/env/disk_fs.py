@@ -178,7 +178,7 @@ class DiskFileSystem:
 
     def lock(self, path: str) -> DirLock:
         """Lock a log directory, whose emergency space may be used from then on."""
-        lock = self.posix.lock(path)
+        lock: DirLock = self._lock(path)
         find_disk(self, path).lock_path = path
         return lock
 
@@ -193,6 +193,7 @@ class DiskFileSystem:
     realpath = _route("realpath", is_read=True)
     space = _route("space", is_read=True)
 
+    _lock = _route("lock")
     make_dirs = _route("make_dirs")
     remove_dir = _route("remove_dir")
     set_mtime_ms = _route("set_mtime_ms")

@@ -13,6 +13,9 @@ An asynchronous operation cannot report an error to its caller. The queue retrie
 fails the directory. Writes and file creations that find no space are postponed, so that reads and deletions can
 overtake them.
 
+Before the queue starts, the thread that runs startup waits for each operation, but only until a timeout. The directory
+is then abandoned, and all operations on it fail.
+
 See docs/design/adr/0023-disk-isolation.md.
 """
 
@@ -94,6 +97,9 @@ class IoQueue:
         self.path = path
         self.failure: Exception | None = None  # once set, nothing more is written
         self.queued_bytes = 0
+        self.is_abandoned = False
+        self._startup_thread = 0
+        self._startup_timeout_s = 0.0
         self._loop: Any = None
         self._loop_thread = 0
         self._on_failure: Callable[[StorageFailure], None] = lambda failure: None
@@ -117,6 +123,16 @@ class IoQueue:
         self.postponed_paths: set[str] = set()
         self._uncreated_files: list[QueuedFile] = []  # whose opening is postponed
 
+    def limit_waits(self, timeout_s: float) -> None:
+        """Until `start`, abandon the directory if one of the calling thread's operations takes `timeout_s`."""
+        self._startup_thread, self._startup_timeout_s = get_ident(), timeout_s
+
+    def abandon(self) -> None:
+        """Fail all later operations, including reads, because the disk hangs during startup."""
+        self.is_abandoned = True
+        if self.failure is None:
+            self.failure = _not_responding()
+
     def start(self, loop: EventLoop, on_failure: Callable[[StorageFailure], None]) -> None:
         """Queue the calling thread's operations from now on.
 
@@ -125,6 +141,7 @@ class IoQueue:
             on_failure: Called on the event loop if a queued operation fails permanently.
         """
         self._loop, self._loop_thread, self._on_failure = loop, get_ident(), on_failure
+        self._startup_thread = 0
         threading.Thread(target=self._run, name="disk", daemon=True).start()
         threading.Thread(target=self._run_closes, name="disk", daemon=True).start()
 
@@ -170,6 +187,10 @@ class IoQueue:
         Raises:
             DiskBusy: The event loop cannot wait for a read any longer.
         """
+        if self.is_abandoned:
+            raise _not_responding()
+        if get_ident() == self._startup_thread:
+            return self._run_during_startup(partial(self.run, call, path, is_read=is_read))
         if self.is_on_loop:
             operation = _Operation(call, path)
             operation.when_full = when_full
@@ -182,6 +203,21 @@ class IoQueue:
         if not is_read:
             self._ensure_online()
         return self.track(call)
+
+    def _run_during_startup(self, call: Callable[[], Any]) -> Any:
+        outcomes: SimpleQueue[tuple[Any, Exception | None]] = SimpleQueue()
+        threading.Thread(target=_report_outcome, args=(call, outcomes), name="disk", daemon=True).start()
+        deadline = monotonic() + self._startup_timeout_s
+        while not self.is_abandoned and monotonic() < deadline:
+            try:
+                result, error = outcomes.get(timeout=RETRY_INTERVAL_S)
+            except Empty:
+                continue
+            if error is not None:
+                raise error
+            return result
+        self.abandon()
+        raise _not_responding()
 
     def open(self, file: QueuedFile, call: Callable[[], None]) -> None:
         """Like `run`, to open or create `file`. The call is postponed if it finds no space and is not awaited."""
@@ -241,8 +277,14 @@ class IoQueue:
             close: Closes the descriptor.
             file: The file, if its writes may be postponed.
         """
-        if not self.is_on_loop:
-            self.run(close, self.path, is_read=True)
+        if self.is_abandoned:
+            self._closes.put(close)
+        elif not self.is_on_loop:
+            try:
+                self.run(close, self.path, is_read=True)
+            except OSError:
+                if not self.is_abandoned:
+                    raise
         elif file is not None and file.fd >= 0 and file.last_batch_number <= self._written_number:
             self._closes.put(close)
         else:
@@ -624,6 +666,17 @@ class QueuedFile:
 
 def _disk_full(path: str) -> DiskFull:
     return DiskFull(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+
+
+def _not_responding() -> OSError:
+    return OSError(errno.EIO, "the disk is not responding")
+
+
+def _report_outcome(call: Callable[[], Any], outcomes: SimpleQueue[tuple[Any, Exception | None]]) -> None:
+    try:
+        outcomes.put((call(), None))
+    except Exception as error:
+        outcomes.put((None, error))
 
 
 def _try_reserve(size: int, file: File) -> None:

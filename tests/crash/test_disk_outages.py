@@ -13,7 +13,14 @@ from pathlib import Path
 import pytest
 
 from odradek.storage.env.io_queue import MAX_WAIT_S
-from tests.crash.disk_faults.harness import HIGH_WATERMARKS, KAFKA_STORAGE_ERROR, TOPIC, DiskFaultHarness
+from tests.crash.disk_faults.harness import (
+    CLEAN_SHUTDOWN_FILE,
+    HIGH_WATERMARKS,
+    KAFKA_STORAGE_ERROR,
+    NOT_LEADER_OR_FOLLOWER,
+    TOPIC,
+    DiskFaultHarness,
+)
 from tests.support import batches, log_dirs, offsets
 from tests.support.admin import set_configs
 from tests.support.broker import is_reference_run
@@ -27,6 +34,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), r
 COORDINATOR_NOT_AVAILABLE = 15
 NOT_ENOUGH_REPLICAS = 19
 STALL_TIMEOUT = "odradek.log.dir.stall.timeout.ms"
+STARTUP_TIMEOUT = "odradek.log.dir.startup.timeout.ms"
 BUSY_BACKGROUND = {
     "log.initial.task.delay.ms": "0",
     "log.retention.ms": "-1",
@@ -331,3 +339,34 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
     log_dirs.wait_until_only_in(client, destination, TOPIC, moved.partition)
     eventually(lambda: not list(destination.glob("*-future")))
     harness.assert_recovers()
+
+
+@pytest.mark.parametrize(
+    "path", ["", ".lock", "recovery-point-offset-checkpoint", CLEAN_SHUTDOWN_FILE, f"{TOPIC}-?/*.log"]
+)
+def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
+    harness: DiskFaultHarness, path: str
+) -> None:
+    writers = harness.start_filled({STARTUP_TIMEOUT: "1000"}, count=2)
+    harness.client.close()
+    harness.broker.stop() if path == CLEAN_SHUTDOWN_FILE else harness.broker.kill()
+    harness.disk.freeze_at(path)
+    harness.broker.start()
+    harness.connect()
+    harness.assert_bad_dir_offline(writers, "not responding", NOT_LEADER_OR_FOLLOWER)
+    assert f"{harness.bad} is offline" in harness.broker.http_get("/healthz")
+    assert len(harness.writers_in(harness.good)) == 2
+    harness.client.close()
+    assert harness.broker.stop() == 0
+    assert (harness.good / CLEAN_SHUTDOWN_FILE).exists()
+    harness.disk.thaw()
+    harness.restart()
+
+
+def test_shutdown_does_not_wait_for_the_startup_timeout(harness: DiskFaultHarness) -> None:
+    harness.broker.properties |= {STALL_TIMEOUT: "1000", STARTUP_TIMEOUT: "600000"}
+    harness.disk.freeze()
+    harness.broker.launch()
+    eventually(lambda: "log directory stalled" in harness.broker.log_text())
+    assert f"{harness.bad} is not responding" in harness.broker.http_get("/healthz")
+    assert harness.broker.stop() == 0

@@ -19,7 +19,7 @@ from tests.support.broker import BrokerProcess
 
 ALLOCATING_CALLS = ("pwrite", "pwritev", "write", "mkdir")
 OTHER_CALLS = (
-    *("open", "close", "pread", "preadv", "sendfile", "stat", "fstat", "statvfs", "scandir", "posix_fadvise"),
+    *("open", "close", "pread", "preadv", "sendfile", "stat", "lstat", "fstat", "statvfs", "scandir", "posix_fadvise"),
     *("ftruncate", "truncate", "rename", "unlink", "rmdir", "utime", "fsync", "fdatasync"),
 )
 
@@ -43,7 +43,12 @@ class InjectedDisk:
     def freeze(self) -> None:
         self.path.with_suffix(".frozen").touch()
 
+    def freeze_at(self, pattern: str) -> None:
+        """Freeze the disk at the first use of a path that ends with a glob pattern."""
+        self.path.with_suffix(".trigger").symlink_to(f"*{pattern}")
+
     def thaw(self) -> None:
+        self.path.with_suffix(".trigger").unlink(missing_ok=True)
         self.path.with_suffix(".frozen").unlink(missing_ok=True)
 
     def fill(self) -> None:
@@ -86,6 +91,9 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
         target = args[1] if name == "sendfile" else args[0]
         path = os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else str(target)
         if path.startswith(root + os.sep):
+            with suppress(FileNotFoundError):
+                if fnmatch(path, os.readlink(f"{root}.trigger")):
+                    Path(f"{root}.frozen").touch()
             while is_active("frozen"):
                 if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
                     raise BlockingIOError

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 from odradek.broker.monitoring.http.server import HttpRequest, HttpResponse, HttpRoutes, text_response
-from odradek.storage.env.disk import Disk
 
 ReadinessCheck = Callable[[], str]
 """Returns the reason the broker is not ready, or an empty string if it is ready."""
@@ -17,14 +16,14 @@ NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 
 def metrics_and_health_routes(
-    scrape: ScrapeHandler, not_ready_reason: ReadinessCheck, disks: Sequence[Disk] = ()
+    scrape: ScrapeHandler, not_ready_reason: ReadinessCheck, find_problems: Callable[[], list[str]] = list
 ) -> HttpRoutes:
     """Build the routes that are served even when the status page is disabled.
 
     Args:
         scrape: Produces the `/metrics` response.
         not_ready_reason: Decides whether `/readyz` returns 200 or 503.
-        disks: `/healthz` names the full and stalled ones. It still returns 200, because a restart would not help.
+        find_problems: Returns sentences for `/healthz`, which still returns 200 because a restart would not help.
 
     Returns:
         The handlers by path.
@@ -35,7 +34,7 @@ def metrics_and_health_routes(
         return HttpResponse("200 OK", content_type, body, is_gzip=is_gzip)
 
     async def healthz(request: HttpRequest) -> HttpResponse:
-        problems = [str(disk.unavailable_error()) for disk in disks if disk.is_stalled or disk.is_full]
+        problems = find_problems()
         return text_response(f"degraded: {' '.join(problems)}" if problems else "ok")
 
     async def readyz(request: HttpRequest) -> HttpResponse:
