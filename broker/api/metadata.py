@@ -173,7 +173,7 @@ class TopicMetadataCache:
             leader_epoch=partition.leader_epoch,
             replica_nodes=self._intern_replica_list(partition.replicas),
             isr_nodes=self._intern_replica_list(partition.isr),
-            offline_replicas=self._intern_replica_list(tuple(image.offline_replicas(partition))),
+            offline_replicas=self._intern_replica_list(tuple(_find_offline_replicas(image, partition))),
         )
 
     def _intern_replica_list(self, broker_ids: tuple[int, ...]) -> list[int]:
@@ -181,6 +181,14 @@ class TopicMetadataCache:
         if shared is None:
             shared = self._replica_lists[broker_ids] = list(broker_ids)
         return shared
+
+
+def _find_offline_replicas(image: MetadataImage, partition: PartitionImage) -> list[int]:
+    """Include the ISR of a leaderless partition, which was not elected although its directory may be online."""
+    offline = image.offline_replicas(partition)
+    if partition.leader != NO_LEADER:
+        return offline
+    return [replica for replica in partition.replicas if replica in offline or replica in partition.isr]
 
 
 def describe_topic_partitions(
@@ -254,7 +262,7 @@ def _describe_partition(
         isr_nodes=list(partition.isr),
         eligible_leader_replicas=list(partition.eligible_leader_replicas),
         last_known_elr=list(partition.last_known_elr),
-        offline_replicas=image.offline_replicas(partition),
+        offline_replicas=_find_offline_replicas(image, partition),
     )
 
 

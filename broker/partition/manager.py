@@ -8,6 +8,7 @@ from typing import Final
 
 from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
+    LOST_DIR,
     NO_LEADER,
     TOPIC_RESOURCE,
     MetadataDelta,
@@ -143,6 +144,23 @@ class PartitionManager:
                 assignments[tp] = log_dir.directory_id
         assignments.update((tp, log_dir.directory_id) for tp, log_dir in self._failed_dir_by_partition.items())
         return assignments
+
+    def startup_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
+        """Like `directory_assignments`, with LOST_DIR for each log that is too damaged to load, which gets no leader.
+
+        Args:
+            image: Used to skip logs of deleted or recreated topics.
+
+        Returns:
+            Directory id by partition.
+        """
+        damaged = {
+            tp: LOST_DIR
+            for log_dir in self._logs.dirs
+            for tp, log in log_dir.offline_logs.items()
+            if log.needed_bytes is None
+        }
+        return damaged | self.directory_assignments(image)
 
     def handle_storage_failure(self, failure: StorageFailure) -> None:
         """Take the log directory in which an I/O error occurred offline, along with its partitions.
@@ -374,6 +392,8 @@ class PartitionManager:
             return True
         if partition_image.leader != NO_LEADER or tp in self._logs.logs:
             return False
+        if any(tp in log_dir.offline_logs for log_dir in self._logs.dirs):
+            return False  # opening it reports the damage
         self._leaderless_epochs[tp] = partition_image.leader_epoch
         return True
 

@@ -307,7 +307,7 @@ class Broker:
                 (log_dir.directory_id for log_dir in storage.logs.online_dirs()),
                 incarnation_id=random_uuid(runtime.rng.random_bytes),
             ),
-            storage.partitions.directory_assignments(runtime.image()),
+            storage.partitions.startup_assignments(runtime.image()),
         )
         storage.partitions.log_offline_partitions()
         storage.stall_monitor.start()

@@ -347,10 +347,11 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
 def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
     harness: DiskFaultHarness, path: str
 ) -> None:
-    writers = harness.start_filled({STARTUP_TIMEOUT: "1000"}, count=2)
+    writers = harness.start_filled(count=2)
     harness.client.close()
     harness.broker.stop() if path == CLEAN_SHUTDOWN_FILE else harness.broker.kill()
     harness.disk.freeze_at(path)
+    harness.broker.properties[STARTUP_TIMEOUT] = "500"
     harness.broker.start()
     harness.connect()
     harness.assert_bad_dir_offline(writers, "not responding", NOT_LEADER_OR_FOLLOWER)
@@ -360,6 +361,7 @@ def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
     assert harness.broker.stop() == 0
     assert (harness.good / CLEAN_SHUTDOWN_FILE).exists()
     harness.disk.thaw()
+    del harness.broker.properties[STARTUP_TIMEOUT]
     harness.restart()
 
 

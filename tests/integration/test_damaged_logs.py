@@ -1,5 +1,6 @@
 """A broker keeps, serves and reports what is left of damaged logs."""
 
+import subprocess
 import sys
 from contextlib import closing
 
@@ -19,6 +20,7 @@ pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not repor
 OFFSETS = "__consumer_offsets"
 RECOVERY_POINTS = "recovery-point-offset-checkpoint"
 KAFKA_STORAGE_ERROR = 56
+LEADER_NOT_AVAILABLE = 5
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
@@ -54,6 +56,7 @@ def assert_reported(broker, topic, detail):
     eventually(is_reported, what="the damage metric")
     status = broker.http_get("/status.json")
     assert f"{topic}-0 is damaged" in status and detail in status
+    assert f"{topic}-0" in broker.http_get("/healthz")
 
 
 @pytest.mark.parametrize("shutdown", ["stop", "kill"])
@@ -149,6 +152,11 @@ def test_damage_affects_only_its_partition(broker):
     with start(broker, "sealed", "wrong-id") as client:
         assert_reported(broker, "no-end", "offsets=0-unknown")
         assert client.fetch("no-end", 0).error_code == KAFKA_STORAGE_ERROR
+        (offline,) = client.topic("no-end").partitions
+        assert (offline.error_code, offline.leader_id, offline.offline_replicas) == (LEADER_NOT_AVAILABLE, -1, [1])
+        command = [sys.executable, "-m", "odradek", "topics", "--bootstrap-server", broker.bootstrap, "--describe"]
+        output = subprocess.check_output([*command, "--unavailable-partitions"], text=True)
+        assert "no-end" in output and "sealed" not in output
         assert_reported(broker, "sealed", "offsets=0-0")
         assert fetch_record_values(client, "sealed") == [b"b"]
         assert (fetch_record_values(client, "wrong-id"), path.read_text()) == ([b"a", b"b"], text)

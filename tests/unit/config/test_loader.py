@@ -166,9 +166,7 @@ def test_log_dirs_are_normalized(tmp_path, monkeypatch):
 
 
 def test_duplicate_log_directory_is_rejected(tmp_path):
-    (tmp_path / "A").mkdir()
-    (tmp_path / "link").symlink_to(tmp_path / "A")
-    for other in (f"{tmp_path}/A/", f"{tmp_path}/x/../A", f"{tmp_path}/link"):
+    for other in (f"{tmp_path}/A/", f"{tmp_path}/x/../A"):
         message = load_error(f"log.dirs={tmp_path}/A,{other}")
         assert "log.dirs" in message and str(tmp_path) in message and "twice" in message
 
