@@ -129,8 +129,10 @@ def test_directory_paths_are_normalized(start_manager, tmp_path, monkeypatch):
     manager = start_manager(f"{tmp_path}/A", f"{tmp_path}/B")
     assert len(manager.logs) == 4
     kill(manager)
-    with pytest.raises(InconsistentDirs, match="twice"):
-        start_manager(f"{tmp_path}/A", f"{tmp_path}/A/")
+    (tmp_path / "link").symlink_to(tmp_path / "A")
+    for other in ("A/", "link"):
+        with pytest.raises(InconsistentDirs, match="twice"):
+            start_manager(f"{tmp_path}/A", f"{tmp_path}/{other}")
 
 
 def test_unrecognized_entries_are_not_modified(start_manager, tmp_path):
