@@ -12,7 +12,7 @@ from odradek import _platform
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import DirectFile, DirLock, File, FileSystem
 from odradek.storage.env.io_queue import IoQueue, QueuedFile
-from odradek.storage.env.posix import PosixFile, PosixFileSystem
+from odradek.storage.env.posix import PosixDirectFile, PosixFile, PosixFileSystem
 from odradek.storage.errors import DiskFull
 from odradek.storage.limits import ResourceLimit
 
@@ -97,7 +97,9 @@ class DiskFileSystem:
         """Open an existing file with O_DIRECT; return None if the file system does not support it."""
         disk = self.disk_for(path)
         open_file = partial(disk.run_on_path, self.posix.open_direct, path)
-        direct_file = open_file() if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
+        direct_file: PosixDirectFile | None = (
+            open_file() if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
+        )
         if direct_file is None:
             return None
         direct_file.retry_when_full = disk.run_with_emergency_space
