@@ -24,7 +24,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar, cast
 
 from odradek.config.views import LONG_MAX
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
@@ -52,6 +52,19 @@ class DurabilityListener(Protocol):
 
     def on_disk_write_completed(self) -> None:
         """Expose and acknowledge the records whose flush or direct write has completed."""
+
+
+class _NoListener:
+    """Ignores the disk operations that complete after their partition was closed."""
+
+    def update_fast_path_flags(self) -> None:
+        pass
+
+    def wake_waiters(self) -> None:
+        pass
+
+    def on_disk_write_completed(self) -> None:
+        pass
 
 
 T = TypeVar("T")
@@ -259,6 +272,10 @@ class PartitionDurability(Generic[P_contra]):
         log.direct_writes.enable_deferred_writes()
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
         self.schedule_timed_flush()
+
+    def detach(self) -> None:
+        """Drop the reference to a partition that gets no further appends, so that the two do not form a cycle."""
+        self._partition = cast(P_contra, _NoListener())
 
     def schedule_timed_flush(self) -> None:
         """Schedule a flush according to the log's current flush.ms."""

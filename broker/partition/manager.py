@@ -205,7 +205,7 @@ class PartitionManager:
                     self._failed_dir_by_partition[tp] = log_dir
                 self._offline.add(tp)
                 del self._hosted[tp]
-                partition.fail_waiting_requests(PartitionOffline(f"The log directory of partition {tp} has failed."))
+                partition.close(PartitionOffline(f"The log directory of partition {tp} has failed."))
 
     def plan_log_creation(
         self, delta: MetadataDelta, image: MetadataImage
@@ -475,7 +475,7 @@ class PartitionManager:
             partition = self._hosted.pop(tp, None)
             if partition is not None:
                 partition.is_deleted = True
-                partition.fail_waiting_requests(UnknownPartition(f"Topic {tp.topic} was deleted."))
+                partition.close(UnknownPartition(f"Topic {tp.topic} was deleted."))
             try:
                 if partition is not None or any(tp in log_dir.offline_logs for log_dir in self._logs.dirs):
                     self._logs.delete(tp, delay_ms=delay_ms)

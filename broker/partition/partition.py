@@ -417,6 +417,15 @@ class Partition:
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
+    def close(self, reason: Exception) -> None:
+        """Fail the waiting requests of a partition that was deleted or went offline, and break its reference cycle.
+
+        Args:
+            reason: The exception to raise in appends that are waiting for the disk.
+        """
+        self.fail_waiting_requests(reason)
+        self.durability.detach()
+
     def wake_waiters(self) -> None:
         """Notify delayed fetches and idle fetch sessions. Required after any change that affects a fetch result."""
         for waiter in list(self.waiters):  # a waiter may remove itself

@@ -17,6 +17,8 @@ from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 logger = logging.getLogger(__name__)
 
 PRODUCER_BYTES = 500
+PARTITION_BYTES = 6000
+FETCHED_PARTITION_BYTES = 400
 HIT_LOG_INTERVAL_MS = 10_000
 RECENT_HIT_MS = 300_000
 

@@ -27,6 +27,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.server import MonitoringServer
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
+from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, PARTITION_BYTES
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.components import (
     MaintenanceComponents,
@@ -122,10 +123,12 @@ class Broker:
         return self._monitoring.port
 
     def state_bytes(self) -> int | None:
-        """Return the estimated memory of the coordinator and producer state, or None while it is being loaded."""
+        """Return the estimated memory of partitions, producers and coordinators, or None while they are loading."""
         if self._coordinators is None or not self._coordinators.is_usage_known:
             return None
-        return self._runtime.limits.state_bytes()
+        limits = self._runtime.limits
+        partition_bytes = len(self._storage.partitions) * PARTITION_BYTES
+        return limits.state_bytes() + partition_bytes + limits.fetch_sessions.used * FETCHED_PARTITION_BYTES
 
     @property
     def has_stuck_threads(self) -> bool:

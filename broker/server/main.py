@@ -18,6 +18,7 @@ from odradek.broker.runtime.executors import set_gil_switch_interval
 from odradek.broker.runtime.gc_tuning import (
     HEAP_CHECK_INTERVAL_S,
     FullCollectionPolicy,
+    collect_and_freeze,
     freeze_startup_objects,
     gc_disabled,
 )
@@ -118,6 +119,7 @@ def _exit_now(status: int) -> NoReturn:
 
 
 def _check_heap_periodically(policy: FullCollectionPolicy) -> None:
+    collect_and_freeze()
     policy.check()
     asyncio.get_running_loop().call_later(HEAP_CHECK_INTERVAL_S, _check_heap_periodically, policy)
 

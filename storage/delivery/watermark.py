@@ -123,6 +123,13 @@ class DeliveryTracker:
         # set by a failed scan and cleared by a successful one, so that the error is logged only once
         self.has_read_error = False
 
+    def detach(self) -> None:
+        """Replace the reference to a closed log, which owns this tracker, with one to a shallow copy."""
+        log = self._log
+        copy = LocalLog(fs=log.fs, path=log.path, tp=log.tp, config=log.config, stats=log.stats, segments=log.segments)
+        copy.offsets, copy.truncation_count, copy.is_closed = log.offsets, log.truncation_count, True
+        self._log = copy
+
     @property
     def due_ms(self) -> int | None:
         """When the batch at the watermark is due, in epoch ms, or None if none is known to be pending."""

@@ -744,7 +744,7 @@ class PartitionLog:
         try:
             self._state.with_storage_errors("close", self._close)
         finally:
-            self._release_files()
+            self._state.release()
 
     def _close(self) -> None:
         state = self._state
@@ -763,7 +763,7 @@ class PartitionLog:
     def close_without_flush(self) -> None:
         """Close the files without writing anything, after a log directory failure."""
         self._state.is_closed = True
-        self._release_files()
+        self._state.release()
 
     def delete(self) -> None:
         """Delete the log's files and, if then empty, its directory.
@@ -774,7 +774,7 @@ class PartitionLog:
             StorageFailure: A file operation failed.
         """
         self._state.is_closed = True
-        self._release_files()
+        self._state.release()
         self._state.with_storage_errors("remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
     def on_directory_renamed(self, path: str) -> None:
@@ -789,11 +789,6 @@ class PartitionLog:
         state.epochs.on_directory_renamed(path)
         for segment in state.segments:
             segment.on_directory_renamed(path)
-
-    def _release_files(self) -> None:
-        for segment in self._state.segments:
-            segment.release_files()
-            self._state.page_cache.remove_file(segment.log)
 
     def __repr__(self) -> str:
         offsets = self._offsets

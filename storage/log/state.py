@@ -70,7 +70,7 @@ class LogState(LocalLog):
         deletions: FileDeletionQueue,
         page_cache: PageCacheBudget,
     ) -> None:
-        super().__init__(fs=fs, path=path, tp=tp, config=config, stats=stats, segments=LogSegments(self._untrack_pages))
+        super().__init__(fs=fs, path=path, tp=tp, config=config, stats=stats, segments=LogSegments(self._untrack))
         self.clock = clock
         self.rng = rng
         self.deletions = deletions
@@ -98,10 +98,17 @@ class LogState(LocalLog):
 
     def reset(self) -> None:
         """Discard the loaded segments and producer state so that loading can restart."""
-        for segment in self.segments:
-            segment.release_files()
-        self.segments = LogSegments(self._untrack_pages)
+        self.segments.close()
+        self.segments = LogSegments(self._untrack)
         self.producers.reset(0)
+
+    def release(self) -> None:
+        """Close the files of a closed log and break its reference cycles, which frozen objects must not keep."""
+        self.segments.close()
+        self.on_rolled = self.on_writeback_due = _noop
+        self.on_truncated = ignore_truncation
+        if self.delivery is not None:
+            self.delivery.detach()
 
     def new_segment(self, base_offset: int, log_size: int = 0) -> LogSegment:
         """Create a segment object with a new roll jitter, without creating any files."""
@@ -167,8 +174,9 @@ class LogState(LocalLog):
         high_watermark = self.offsets.high_watermark
         return high_watermark if self.delivery is None else min(high_watermark, self.delivery.watermark)
 
-    def _untrack_pages(self, segment: LogSegment) -> None:
+    def _untrack(self, segment: LogSegment) -> None:
         self.page_cache.remove_file(segment.log)
+        segment.untrack_open_files()
 
 
 def segment_jitter_ms(config: LogConfig, rng: Rng) -> int:

@@ -207,7 +207,15 @@ class LogSegment:
         Args:
             open_files: The broker-wide limit on segments with open files.
         """
-        handle = OpenSegmentHandle(open_files, self)
+        self._set_open_segment_handle(OpenSegmentHandle(open_files, self))
+
+    def untrack_open_files(self) -> None:
+        """Leave the open segment cache, whose handle would keep a discarded segment in a reference cycle."""
+        if self.log.open_segment_handle is not None:
+            self.log.open_segment_handle.on_closed()
+            self._set_open_segment_handle(None)
+
+    def _set_open_segment_handle(self, handle: OpenSegmentHandle | None) -> None:
         self.log.open_segment_handle = self.txn_index.open_segment_handle = handle
         self.offset_index.file.open_segment_handle = self.time_index.file.open_segment_handle = handle
 
@@ -752,13 +760,13 @@ class LogSegments:
     Also limits the number of sealed segments with open files.
 
     Args:
-        on_removed: Called with each removed segment.
+        on_removed: Called with each removed segment, and by `close` with the others.
     """
 
     __slots__ = ("_base_offsets", "_on_removed", "_open_sealed", "_segments", "active")
 
     def __init__(self, on_removed: Callable[[LogSegment], None]) -> None:
-        self._on_removed = on_removed
+        self._on_removed: Callable[[LogSegment], None] | None = on_removed
         self._base_offsets: list[int] = []
         self._segments: list[LogSegment] = []
         self._open_sealed: dict[int, LogSegment] = {}  # least recently used first
@@ -788,7 +796,7 @@ class LogSegments:
         self._open_sealed.pop(segment.base_offset, None)
         if self._segments:
             self.active = self._segments[-1]
-        self._on_removed(segment)
+        self._notify_removed(segment)
 
     def replace_all(self, segment: LogSegment) -> None:
         """Replace all segments with one. Concurrent readers never see an empty collection.
@@ -801,7 +809,18 @@ class LogSegments:
         self.active = segment
         self._open_sealed.clear()
         for removed_segment in removed:
-            self._on_removed(removed_segment)
+            self._notify_removed(removed_segment)
+
+    def close(self) -> None:
+        """Close all files and drop the callback, which refers back to the log. The segments remain listed."""
+        for segment in self._segments:
+            segment.release_files()
+            self._notify_removed(segment)
+        self._on_removed = None
+
+    def _notify_removed(self, segment: LogSegment) -> None:
+        if self._on_removed is not None:
+            self._on_removed(segment)
 
     def floor(self, offset: int) -> LogSegment | None:
         """Return the segment with the largest base offset at or below `offset`, or None if there is none.

@@ -1,0 +1,65 @@
+"""Discarded state is freed without the garbage collector, which does not scan frozen objects."""
+
+import gc
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.runtime.gc_tuning import gc_disabled
+from odradek.testing import EmbeddedBroker
+from tests.bench import soak
+from tests.support.raw_client import RawClient, eventually
+
+CONFIG = {
+    "offsets.topic.num.partitions": 1,
+    "transaction.state.log.num.partitions": 1,
+    "log.initial.task.delay.ms": 0,
+    "log.retention.check.interval.ms": 100,
+    "log.segment.delete.delay.ms": 0,
+}
+
+
+@contextmanager
+def cyclic_garbage() -> Iterator[Counter[str]]:
+    """Count, by class, the broker's objects that the block leaves to the garbage collector."""
+    counts: Counter[str] = Counter()
+    with gc_disabled():
+        gc.collect()
+        yield counts
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        try:
+            gc.collect()
+            counts.update(type(item).__name__ for item in gc.garbage if type(item).__module__.startswith("odradek."))
+        finally:
+            gc.set_debug(0)
+            gc.garbage.clear()
+
+
+@pytest.mark.parametrize("dir_count", [1, 2])
+def test_deleted_topics_segments_groups_and_connections_leave_no_cycles(tmp_path: Path, dir_count: int) -> None:
+    log_dirs = ",".join(str(tmp_path / str(index)) for index in range(dir_count))
+    with EmbeddedBroker({**CONFIG, "log.dirs": log_dirs}, in_process=True) as broker:
+        host, port = broker.bootstrap_servers.split(":")
+        address = host, int(port)
+
+        def churn(cycle: int) -> None:
+            topic = f"topic-{cycle}"
+            with RawClient(address) as client:
+                client.create_topic("retained", retention_bytes="0")
+                client.create_topic(topic, 2, **list(soak.TOPICS.values())[cycle % 3])
+                soak.produce_and_fetch(client, cycle, [topic])
+                soak.run_transaction(client, 3 * cycle + 1 + cycle % 2, topic)  # commits or aborts
+                soak.run_group(client, cycle, topic)
+                soak.abandon_connections(address, topic)
+                eventually(lambda: client.start_offset("retained") > 0, what="segment deletion")
+                client.delete_topic(topic)
+                client.delete_topic("retained")
+
+        churn(0)  # imports the modules that are loaded on first use
+        with cyclic_garbage() as counts:
+            for cycle in range(1, 7):
+                churn(cycle)
+        assert not counts
