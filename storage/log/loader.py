@@ -244,7 +244,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     state.epochs.truncate_from_start(log_start_offset)
     snapshot_offsets = (
         None
-        if is_producer_state_rebuilt or segments_to_recover or state.truncation_count
+        if is_producer_state_rebuilt or segments_to_recover or (state.truncation_count and parsed_names)
         else filter_snapshot_offsets(parsed_names.values())
     )
     _load_producer_state(

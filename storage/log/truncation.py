@@ -100,7 +100,8 @@ def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = 
     state.truncate_delivery_state(offset)
     if state.delivery is not None:
         state.delivery.reset_to(offset)
-    delete_snapshots_before(state.fs, state.path, 1 << 63)
+    if not is_new_log:
+        delete_snapshots_before(state.fs, state.path, 1 << 63)
     state.producers.reset(offset)
     state.is_dir_dirty = True
     state.stats.truncations += 1
