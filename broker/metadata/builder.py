@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import lru_cache
 
 from odradek.broker.metadata.access import AccessImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
@@ -56,6 +57,12 @@ ZK_MIGRATION_KEY = ("ZooKeeper migration",)
 
 MetadataRecord = object
 """Any message of `odradek.protocol.stored.cluster`."""
+
+
+@lru_cache(maxsize=256)
+def _intern(partition: PartitionImage) -> PartitionImage:
+    """Return a shared instance, because most partitions have equal images."""
+    return partition
 
 
 class _TopicBuilder:
@@ -281,7 +288,7 @@ class MetadataImageBuilder:
             last_known_elr=tuple(record.last_known_elr or ()),
             leader_recovery_state=record.leader_recovery_state,
         )
-        partition_id = record.partition_id
+        partition, partition_id = _intern(partition), record.partition_id
         if partition_id == len(builder.partitions):
             builder.partitions.append(partition)
             builder.created.add(partition_id)
@@ -296,7 +303,7 @@ class MetadataImageBuilder:
         partition_id = record.partition_id
         if not 0 <= partition_id < len(builder.partitions):
             raise CorruptMetadata(f"change of unknown partition {partition_id} of '{builder.name}' at offset {offset}")
-        builder.partitions[partition_id] = apply_partition_change(builder.partitions[partition_id], record)
+        builder.partitions[partition_id] = _intern(apply_partition_change(builder.partitions[partition_id], record))
         builder.changed.add(partition_id)
 
     def _replay_clear_elr(self, record: ClearElrRecord, offset: int) -> None:

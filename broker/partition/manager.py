@@ -69,6 +69,7 @@ class PartitionManager:
         self._node_id = node_id
         self._get_log_config = get_log_config
         self._on_dir_failure = on_dir_failure
+        self._on_storage_failure = self.handle_storage_failure  # one bound method for all partitions
         self._reported_failed_dirs: set[str] = set()  # paths already passed to on_dir_failure
         self._hosted: dict[tuple[str, int], Partition] = {}
         self._offline: set[tuple[str, int]] = set()
@@ -375,7 +376,7 @@ class PartitionManager:
             partition = self._open_partition(entry, config, is_new=is_new)
             if partition is None:
                 return
-            self._hosted[tp] = partition
+            self._hosted[partition.tp] = partition
         partition_image = entry.image
         partition.update_leader_and_isr(
             partition_image.leader, partition_image.leader_epoch, partition_image.isr, len(partition_image.replicas)
@@ -418,11 +419,11 @@ class PartitionManager:
         log.config = config
         stats = self.topic_stats.get_or_create(tp.topic)
         return Partition(
-            tp=tp,
+            tp=log.tp,  # not a copy of it
             log=log,
             node_id=self._node_id,
             now_ms=self._now_ms,
-            on_failure=self.handle_storage_failure,
+            on_failure=self._on_storage_failure,
             background_io=self._background_io,
             delivery_scheduler=self._delivery_scheduler,
             stats=stats,

@@ -92,12 +92,13 @@ class Partition:
 
     __slots__ = (
         "_append_advances_high_watermark",
+        "_delayed_produces",
         "_delivery_scheduler",
         "_is_sole_isr_leader",
         "_node_id",
         "_now_ms",
         "_on_failure",
-        "delayed_produces",
+        "_waiters",
         "durability",
         "failure",
         "is_deleted",
@@ -108,7 +109,6 @@ class Partition:
         "replica_count",
         "stats",
         "tp",
-        "waiters",
     )
 
     def __init__(
@@ -139,12 +139,27 @@ class Partition:
         self.failure: Exception | None = None  # why delayed appends will never be acknowledged
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
-        self.waiters: set[PartitionWatcher] = set()
-        self.delayed_produces: dict[PartitionWatcher, None] = {}  # an ordered set
+        # Created on first use, because they would be 5% of an idle partition's memory.
+        self._waiters: set[PartitionWatcher] | None = None
+        self._delayed_produces: dict[PartitionWatcher, None] | None = None
         self._attach_log()
 
     def __repr__(self) -> str:
         return f"Partition({self.tp}, leader={self.leader_id}, epoch={self.leader_epoch}, log={self.log!r})"
+
+    @property
+    def waiters(self) -> set[PartitionWatcher]:
+        """The delayed fetches and idle fetch sessions, which add and remove themselves."""
+        if self._waiters is None:
+            self._waiters = set()
+        return self._waiters
+
+    @property
+    def delayed_produces(self) -> dict[PartitionWatcher, None]:
+        """The ordered set of delayed produces, which add and remove themselves."""
+        if self._delayed_produces is None:
+            self._delayed_produces = {}
+        return self._delayed_produces
 
     @property
     def is_leader(self) -> bool:
@@ -309,7 +324,7 @@ class Partition:
             stats.messages_in += end_offset - result.base_offset
             if not self._append_advances_high_watermark:
                 self._after_append(result.base_offset, end_offset)
-            elif log.advance_high_watermark(end_offset) and self.waiters:
+            elif log.advance_high_watermark(end_offset) and self._waiters:
                 self.wake_waiters()
         else:
             self.durability.on_duplicate(result.base_offset, result.last_offset + 1)
@@ -389,8 +404,9 @@ class Partition:
         self._wake_delayed_produces()  # acks=1 does not depend on the high watermark
 
     def _wake_delayed_produces(self) -> None:
-        for operation in self.delayed_produces:
-            operation.wake(self)
+        if self._delayed_produces:
+            for operation in self._delayed_produces:
+                operation.wake(self)
 
     def on_disk_state_changed(self) -> None:
         """Retry delayed produces and fetches, because the disk has become available or unavailable."""
@@ -428,8 +444,9 @@ class Partition:
 
     def wake_waiters(self) -> None:
         """Notify delayed fetches and idle fetch sessions. Required after any change that affects a fetch result."""
-        for waiter in list(self.waiters):  # a waiter may remove itself
-            waiter.wake(self)
+        if self._waiters:
+            for waiter in list(self._waiters):  # a waiter may remove itself
+                waiter.wake(self)
 
     def fetch_upper_bound(self, isolation_level: int) -> int:
         """Return the exclusive offset limit for a consumer, ignoring scheduled delivery.

@@ -28,6 +28,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
 from odradek.storage.log.state import LogState
+from odradek.storage.segment.names import PARTITION_METADATA
 from odradek.storage.segment.segment import LogSegment
 
 
@@ -264,7 +265,8 @@ class LogDurability:
         if recovery_point >= target_offset and not state.is_dir_dirty and not has_unsaved_epochs:
             return None
         files: list[File] = []
-        paths_to_sync = list(state.unsynced_files)
+        paths_to_sync = [os.path.join(state.path, PARTITION_METADATA)] if state.is_topic_id_unsynced else []
+        paths_to_sync += state.unsynced_files
         segment_sizes = []
         try:
             for segment in state.segments.overlapping(recovery_point, target_offset):
@@ -290,6 +292,7 @@ class LogDurability:
             skips_indexes=skips_indexes,
         )
         state.unsynced_files.clear()
+        state.is_topic_id_unsynced = False
         # Files created from now on belong to the next plan.
         state.is_dir_dirty = state.is_parent_dir_dirty = False
         return plan

@@ -27,6 +27,8 @@ from odradek.storage.types import NO_OFFSET
 
 NO_EPOCH: Final = -1
 _NO_UNSAVED_OFFSET: Final = 1 << 63
+_Entries = tuple[tuple[int, int], ...]
+_FIRST_EPOCH_ONLY: Final[_Entries] = ((0, 0),)  # shared by all logs that have had no leader change
 
 logger: Final = logging.getLogger(__name__)
 
@@ -47,7 +49,7 @@ class LeaderEpochCache:
     def __init__(self, fs: FileSystem, directory: str) -> None:
         self._fs = fs
         self._directory = directory
-        self._entries: list[tuple[int, int]] = []  # (epoch, start offset)
+        self._entries: _Entries = ()  # (epoch, start offset)
         self.latest_epoch = NO_EPOCH  # The epoch of the last entry, cached because every append reads it.
         self._first_unsaved_offset = _NO_UNSAVED_OFFSET  # lowest start offset missing from the checkpoint
         self.version = 0  # incremented whenever a truncation writes the checkpoint
@@ -77,9 +79,8 @@ class LeaderEpochCache:
         entries = self._entries
         if entries and entries[-1][0] == epoch and entries[-1][1] <= start_offset:
             return False
-        self._replace([entry for entry in entries if entry[0] < epoch and entry[1] < start_offset])
-        self._entries.append((epoch, start_offset))
-        self.latest_epoch = epoch
+        retained = [entry for entry in entries if entry[0] < epoch and entry[1] < start_offset]
+        self._replace([*retained, (epoch, start_offset)])
         return True
 
     def needs_flush(self, log_end_offset: int) -> bool:
@@ -93,7 +94,7 @@ class LeaderEpochCache:
     def plan_save(self) -> EpochCheckpointWrite:
         """Snapshot the current entries for a checkpoint write that may run in any thread."""
         checkpoint = EpochCheckpointWrite(
-            self, self._directory, tuple(self._entries), self._first_unsaved_offset, self.version
+            self, self._directory, self._entries, self._first_unsaved_offset, self.version
         )
         self._mark_saved()
         return checkpoint
@@ -164,7 +165,7 @@ class LeaderEpochCache:
         floor_index = max((index for index, entry in enumerate(entries) if entry[1] <= offset), default=-1)
         if floor_index >= 0:
             retained = [(entries[floor_index][0], offset), *entries[floor_index + 1 :]]
-            self._has_stale_entries = self._has_stale_entries or retained != entries
+            self._has_stale_entries = self._has_stale_entries or retained != list(entries)
             self._replace(retained)
 
     def clear(self) -> None:
@@ -176,14 +177,14 @@ class LeaderEpochCache:
         self._directory = directory
 
     def _replace_and_write(self, entries: list[tuple[int, int]]) -> None:
-        if entries != self._entries:
+        if entries != self.entries():
             self._replace(entries)
             self.version += 1
             write_leader_epochs(self._fs, self._path(), entries)
             self._mark_saved()
 
     def _replace(self, entries: list[tuple[int, int]]) -> None:
-        self._entries = entries
+        self._entries = _FIRST_EPOCH_ONLY if entries == [(0, 0)] else tuple(entries)
         self.latest_epoch = entries[-1][0] if entries else NO_EPOCH
 
     def _path(self) -> str:
@@ -196,7 +197,7 @@ class EpochCheckpointWrite:
 
     _cache: LeaderEpochCache
     directory: str
-    entries: tuple[tuple[int, int], ...]
+    entries: _Entries
     first_unsaved_offset: int
     version: int
 

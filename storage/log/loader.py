@@ -57,7 +57,6 @@ from odradek.storage.segment.names import (
     INDEX_SUFFIXES,
     LEADER_EPOCH_CHECKPOINT,
     LOG_SUFFIX,
-    PARTITION_METADATA,
     SWAP_SUFFIX,
     TEMPORARY_SUFFIXES,
     TIME_INDEX_SUFFIX,
@@ -189,8 +188,7 @@ def initialize_topic_id(state: LogState, topic_id: bytes | None) -> bytes | None
 def write_topic_id(state: LogState, topic_id: bytes) -> None:
     """Write partition.metadata, leaving the fsync to the next flush. May raise OSError."""
     write_partition_metadata(state.fs, state.path, topic_id)
-    state.unsynced_files.append(os.path.join(state.path, PARTITION_METADATA))
-    state.is_dir_dirty = True
+    state.is_topic_id_unsynced = state.is_dir_dirty = True
 
 
 class LoadParameters(NamedTuple):

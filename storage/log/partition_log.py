@@ -71,7 +71,6 @@ class PartitionLog:
         "_reader",
         "_state",
         "_write_queue",
-        "compaction",
         "direct_writes",
         "disk",
         "durability",
@@ -89,7 +88,6 @@ class PartitionLog:
         self._reader = LogReader(state)
         self.durability = LogDurability(state)
         self.direct_writes = LogDirectWriter(state)
-        self.compaction = LogCompaction(state)
         self.transactions = LogTransactions(state, self._reader)
 
     @classmethod
@@ -190,6 +188,11 @@ class PartitionLog:
         return self._state
 
     @property
+    def compaction(self) -> LogCompaction:
+        """The compaction operations."""
+        return LogCompaction(self._state)
+
+    @property
     def topic_id(self) -> bytes | None:
         """The topic ID, or None for a log written before topic IDs existed."""
         return self._state.topic_id
@@ -288,7 +291,7 @@ class PartitionLog:
         but whose files are not yet renamed to `.deleted`."""
         state = self._state
         first = state.segments.first().base_offset
-        return min(first, *state.pending_deletion_offsets) if state.pending_deletion_offsets else first
+        return min((first, *state.pending_deletion_offsets))
 
     @property
     def log_start_to_checkpoint(self) -> int | None:

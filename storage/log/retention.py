@@ -320,7 +320,7 @@ def detach_segments(
     # Record the offset before removing the segments. Otherwise the checkpoint thread could find them neither in
     # `state.segments` nor in `pending_deletion_offsets`, and omit the log start offset from the checkpoint while their
     # files still exist.
-    state.pending_deletion_offsets.append(deletion.first_base_offset)
+    state.pending_deletion_offsets += (deletion.first_base_offset,)
     for segment in segments:
         state.segments.remove(segment)
         segment.release_files()
@@ -341,7 +341,9 @@ def detach_segments_below_log_start(state: LogState) -> SegmentDeletion | None:
 
 def complete_deletion(state: LogState, deletion: SegmentDeletion) -> None:
     """Schedule the renamed files for unlinking after file.delete.delay.ms. Not thread-safe."""
-    state.pending_deletion_offsets.remove(deletion.first_base_offset)
+    offsets = list(state.pending_deletion_offsets)
+    offsets.remove(deletion.first_base_offset)
+    state.pending_deletion_offsets = tuple(offsets)
     state.deletions.schedule(monotonic_ms(state.clock) + state.config.file_delete_delay_ms, deletion.renamed_paths)
 
 

@@ -39,6 +39,7 @@ class LogState(LocalLog):
         "epochs",
         "is_dir_dirty",
         "is_parent_dir_dirty",
+        "is_topic_id_unsynced",
         "last_flush_ms",
         "on_rolled",
         "on_truncated",
@@ -80,6 +81,7 @@ class LogState(LocalLog):
         self.is_dir_dirty = False  # files were created or renamed since the directory was last synced
         # The parent directory needs an fsync to make this directory durable. Set by the loader and cleared by a flush.
         self.is_parent_dir_dirty = False
+        self.is_topic_id_unsynced = False  # the next flush must fsync partition.metadata
         self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
         self.unsynced_index_offset = LONG_MAX  # flushes have skipped the index entries from this offset on
         self.last_flush_ms = clock.now_ms()  # written by flush
@@ -93,7 +95,7 @@ class LogState(LocalLog):
         # Future logs only: a power failure may have left gaps from this offset on. Set by PartitionLog after loading,
         # and cleared by LogCopier or when the future log becomes the current log.
         self.recopy_from_offset: int | None = None
-        self.pending_deletion_offsets: list[int] = []  # first base offset of each unfinished SegmentDeletion
+        self.pending_deletion_offsets: tuple[int, ...] = ()  # first base offset of each unfinished SegmentDeletion
         self.producers = producers  # written by appends, recovery and truncation
 
     def reset(self) -> None:

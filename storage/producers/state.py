@@ -44,6 +44,8 @@ _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
 GUARANTEED_PRODUCERS: Final = 32
 """A partition accepts this many producers even if other partitions have used up the producer id limit."""
 
+_NO_TXNS: Final[dict[int, int]] = {}
+"""Shared by the partitions without transactions, and never modified. An emptied dict would keep its table."""
 _CLIENT: Final = AppendOrigin.CLIENT
 _COORDINATOR: Final = AppendOrigin.COORDINATOR
 _REPLICATION: Final = AppendOrigin.REPLICATION
@@ -178,6 +180,13 @@ class CompletedTxn(NamedTuple):
     """First offset of the oldest transaction still ongoing, or the offset after the marker if there is none."""
 
 
+def _put(txns: dict[int, int], first_offset: int, value: int) -> dict[int, int]:
+    """Add a transaction and return the dict, which is a new one if `txns` was empty and may be shared."""
+    txns = txns or {}
+    txns[first_offset] = value
+    return txns
+
+
 class ProducerStateManager:
     """The producer state of one partition. Not thread-safe.
 
@@ -209,10 +218,10 @@ class ProducerStateManager:
         # Offset of the latest snapshot. Updated when one is written or loaded.
         self.last_snapshot_offset = 0
         # First offset -> producer ID. Insertion order is ascending, since transactions start at the log end.
-        self._ongoing_txns: dict[int, int] = {}
+        self._ongoing_txns = _NO_TXNS
         # First offset -> marker offset, for completed transactions whose marker may not be below the high watermark
         # yet.
-        self._unreplicated_txns: dict[int, int] = {}
+        self._unreplicated_txns = _NO_TXNS
         self.verifications = VerificationTracker()
         self.limit = ResourceLimit()  # shared by all partitions; set by PartitionLog
 
@@ -405,7 +414,7 @@ class ProducerStateManager:
             self.verifications.invalidate(producer_id)
             if entry.current_txn_first_offset < 0:
                 entry.current_txn_first_offset = base_offset
-                self._ongoing_txns[base_offset] = producer_id
+                self._ongoing_txns = _put(self._ongoing_txns, base_offset, producer_id)
 
     def replay(self, buffer: Buffer) -> Iterator[CompletedTxn]:
         """Apply the complete batches in `buffer` in order and yield the transactions they complete.
@@ -434,7 +443,8 @@ class ProducerStateManager:
         if first_offset < 0:
             return None
         self._ongoing_txns.pop(first_offset, None)
-        self._unreplicated_txns[first_offset] = header.base_offset
+        self._ongoing_txns = self._ongoing_txns or _NO_TXNS
+        self._unreplicated_txns = _put(self._unreplicated_txns, first_offset, header.base_offset)
         last_stable_offset = next(iter(self._ongoing_txns), header.base_offset + 1)
         return CompletedTxn(entry.producer_id, first_offset, header.base_offset, marker.is_abort, last_stable_offset)
 
@@ -529,7 +539,7 @@ class ProducerStateManager:
         """
         for first_offset, marker_offset in transactions.items():
             if marker_offset < end_offset:
-                self._unreplicated_txns[first_offset] = marker_offset
+                self._unreplicated_txns = _put(self._unreplicated_txns, first_offset, marker_offset)
 
     def on_high_watermark_updated(self, high_watermark: int) -> None:
         """Remove completed transactions whose marker is below the high watermark.
@@ -542,7 +552,7 @@ class ProducerStateManager:
                 first_offset: marker_offset
                 for first_offset, marker_offset in self._unreplicated_txns.items()
                 if marker_offset >= high_watermark
-            }
+            } or _NO_TXNS
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
         """Remove transactions completed below the new log start offset. Idle producers keep their state.
@@ -570,7 +580,7 @@ class ProducerStateManager:
                 self.producers[entry.producer_id] = entry
         ongoing = [entry for entry in self.producers.values() if entry.has_ongoing_transaction]
         for entry in sorted(ongoing, key=lambda producer: producer.current_txn_first_offset):
-            self._ongoing_txns[entry.current_txn_first_offset] = entry.producer_id
+            self._ongoing_txns = _put(self._ongoing_txns, entry.current_txn_first_offset, entry.producer_id)
 
     def reset(self, offset: int) -> None:
         """Clear the state and set `map_end_offset` to `offset`.
@@ -579,8 +589,7 @@ class ProducerStateManager:
             offset: The offset from which batches will be applied next.
         """
         self.producers.clear()
-        self._ongoing_txns.clear()
-        self._unreplicated_txns.clear()
+        self._ongoing_txns = self._unreplicated_txns = _NO_TXNS
         self.map_end_offset = offset
         self.last_snapshot_offset = 0
 

@@ -57,13 +57,16 @@ class VerificationRequest(NamedTuple):
     supports_epoch_bump: bool
 
 
+_NO_GUARDS: dict[int, VerificationGuard] = {}  # shared by the partitions without verifications, and never modified
+
+
 class VerificationTracker:
     """The verifications in progress for one partition. Not thread-safe."""
 
     __slots__ = ("_guards_by_producer_id", "current_guard", "is_required")
 
     def __init__(self) -> None:
-        self._guards_by_producer_id: dict[int, VerificationGuard] = {}
+        self._guards_by_producer_id = _NO_GUARDS
         # the guard passed with the batch being appended; set by LogTransactions
         self.current_guard: VerificationGuard | None = None
         self.is_required = False  # set by the broker; false for a log that is only read or repaired
@@ -80,6 +83,7 @@ class VerificationTracker:
             guard = VerificationGuard(
                 request.producer_epoch, request.sequence, now_ms, supports_epoch_bump=request.supports_epoch_bump
             )
+            self._guards_by_producer_id = self._guards_by_producer_id or {}
             self._guards_by_producer_id[request.producer_id] = guard
         else:
             guard.update_lowest_sequence(request.producer_epoch, request.sequence)
@@ -112,6 +116,7 @@ class VerificationTracker:
     def invalidate(self, producer_id: int) -> None:
         """Invalidate a producer's guard because its transaction has started or ended in this partition."""
         self._guards_by_producer_id.pop(producer_id, None)
+        self._guards_by_producer_id = self._guards_by_producer_id or _NO_GUARDS
 
     def remove_expired(self, cutoff_ms: int) -> None:
         """Remove abandoned verifications that started at or before `cutoff_ms`."""
@@ -119,7 +124,7 @@ class VerificationTracker:
             producer_id: guard
             for producer_id, guard in self._guards_by_producer_id.items()
             if guard.started_ms > cutoff_ms
-        }
+        } or _NO_GUARDS
 
     def inherit_from(self, previous: "VerificationTracker") -> None:
         """Inherit the verifications of the log that this one replaces.

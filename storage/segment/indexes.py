@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, CorruptIndex, DiskFull
+from odradek.storage.segment.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX, resolve_index_path
 from odradek.storage.segment.open_files import OpenSegmentHandle
 
 PAGE_ENTRIES: Final = 512  # the binary search ends with one read of at most this many entries
@@ -47,34 +48,41 @@ class IndexFile:
     """A file of fixed-size, ascending entries. Opened on first use and closed when the segment rolls."""
 
     __slots__ = (
+        "_extension",
         "_file",
         "_fs",
+        "_path",
         "_write_buffer",
         "count",
         "entry_size",
         "max_entries",
         "open_segment_handle",
-        "path",
         "writable",
     )
 
-    def __init__(self, fs: FileSystem, path: str, *, entry_size: int, max_bytes: int) -> None:
+    def __init__(self, fs: FileSystem, path: str, *, extension: str, entry_size: int, max_bytes: int) -> None:
         self._fs = fs
-        self.path = path
+        self._path = path
+        self._extension = extension
         self.entry_size = entry_size
         self.max_entries = max_bytes // entry_size  # updated by make_writable and ensure_free_slot
         self.count = 0  # entries in use, including buffered ones
-        self._write_buffer = bytearray()  # entries not yet written to the file
+        self._write_buffer = b""  # entries not yet written to the file
         self.writable = False  # true while the file is extended to its maximum size
         self._file: File | None = None
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
+
+    @property
+    def path(self) -> str:
+        """The path of the file."""
+        return resolve_index_path(self._path, self._extension)
 
     def load(self, size_bytes: int) -> None:
         """Initialize from the size of a trimmed file. Raises CorruptIndex if it has a partial entry."""
         if size_bytes % self.entry_size:
             raise CorruptIndex(self.path, f"length {size_bytes} is not a multiple of {self.entry_size}")
         self.count = size_bytes // self.entry_size
-        self._write_buffer.clear()
+        self._write_buffer = b""
         self.writable = False
 
     @property
@@ -95,7 +103,7 @@ class IndexFile:
             file.truncate(0)  # leave no stale bytes after shorter content
             if entries:
                 file.write_at(entries, 0)
-        self._write_buffer.clear()
+        self._write_buffer = b""
         self.count = len(entries) // self.entry_size
         self.writable = False
 
@@ -127,7 +135,7 @@ class IndexFile:
         file = self._open()
         if self._write_buffer:
             file.write_at(self._write_buffer, self.written_bytes)
-            self._write_buffer.clear()
+            self._write_buffer = b""
         return file
 
     def read_entries(self, first_slot: int, count: int) -> bytes:
@@ -173,7 +181,7 @@ class IndexFile:
         if count >= self.count:
             return
         written_entries = self.written_bytes // self.entry_size
-        del self._write_buffer[max(count - written_entries, 0) * self.entry_size :]
+        self._write_buffer = self._write_buffer[: max(count - written_entries, 0) * self.entry_size]
         self.count = count
         if count < written_entries:
             file = self._open()
@@ -211,7 +219,7 @@ class IndexFile:
 
     def set_path(self, path: str) -> None:
         """Update the path after the file or its directory was renamed."""
-        self.path = path
+        self._path = path
 
     def _open(self) -> File:
         if self._file is None:
@@ -244,7 +252,7 @@ class OffsetIndex:
 
     Args:
         fs: The file system that holds the log.
-        path: Path of the index file.
+        path: Path of the index file, or of the segment's `.log`.
         base_offset: Base offset of the segment.
         max_bytes: Maximum file size (segment.index.bytes).
     """
@@ -253,7 +261,7 @@ class OffsetIndex:
 
     def __init__(self, fs: FileSystem, path: str, base_offset: int, max_bytes: int) -> None:
         self.base_offset = base_offset
-        self.file = IndexFile(fs, path, entry_size=OFFSET_ENTRY.size, max_bytes=max_bytes)
+        self.file = IndexFile(fs, path, extension=INDEX_SUFFIX, entry_size=OFFSET_ENTRY.size, max_bytes=max_bytes)
         self.last_offset = base_offset  # The offset in the last entry, or the base offset if the index is empty.
         self._page: _IndexPage | None = None  # most recently used page; cleared when entries are removed
 
@@ -445,7 +453,7 @@ class TimeIndex:
 
     Args:
         fs: The file system that holds the log.
-        path: Path of the index file.
+        path: Path of the index file, or of the segment's `.log`.
         base_offset: Base offset of the segment.
         max_bytes: Maximum file size (segment.index.bytes).
     """
@@ -454,7 +462,7 @@ class TimeIndex:
 
     def __init__(self, fs: FileSystem, path: str, base_offset: int, max_bytes: int) -> None:
         self.base_offset = base_offset
-        self.file = IndexFile(fs, path, entry_size=TIME_ENTRY.size, max_bytes=max_bytes)
+        self.file = IndexFile(fs, path, extension=TIME_INDEX_SUFFIX, entry_size=TIME_ENTRY.size, max_bytes=max_bytes)
         self.last_timestamp = NO_TIMESTAMP  # The timestamp in the last entry.
         self.last_offset = base_offset  # The offset in the last entry.
 

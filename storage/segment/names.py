@@ -74,6 +74,16 @@ class PartitionDirName(NamedTuple):
     suffix: str
 
 
+def resolve_index_path(path: str, extension: str) -> str:
+    """Return the path of an index. The indexes of a segment share the string of its `.log`, which saves memory.
+
+    Args:
+        path: Path of the index, or of its segment's `.log`.
+        extension: The type of the index, such as `.timeindex`.
+    """
+    return path.removesuffix(LOG_SUFFIX) + extension if path.endswith(LOG_SUFFIX) else path
+
+
 def segment_file_name(base_offset: int, extension: str, suffix: str = "") -> str:
     """Return the name of one of a segment's files.
 

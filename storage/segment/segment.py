@@ -185,11 +185,11 @@ class LogSegment:
         self.is_check_requested = False
         # (producer ID, first offset) of the transactions that continue in the next segment; None if unknown.
         self.open_txns: tuple[tuple[int, int], ...] | None = None
-        index_bytes = config.segment_index_bytes
-        self.log = LogFile(fs, self._path(LOG_SUFFIX), log_size, _preallocation_from_config(config), queue)
-        self.offset_index = OffsetIndex(fs, self._path(INDEX_SUFFIX), base_offset, index_bytes)
-        self.time_index = TimeIndex(fs, self._path(TIME_INDEX_SUFFIX), base_offset, index_bytes)
-        self.txn_index = TransactionIndex(fs, self._path(TXN_INDEX_SUFFIX), base_offset)
+        path, index_bytes = self._path(LOG_SUFFIX), config.segment_index_bytes
+        self.log = LogFile(fs, path, log_size, _preallocation_from_config(config), queue)
+        self.offset_index = OffsetIndex(fs, path, base_offset, index_bytes)
+        self.time_index = TimeIndex(fs, path, base_offset, index_bytes)
+        self.txn_index = TransactionIndex(fs, path, base_offset)
         self._unloaded_index_sizes: tuple[int, int] | None = None  # file sizes; None once the indexes are loaded
         self.rolling_timestamp = NO_TIMESTAMP  # max timestamp of the first batch; -1 if unknown or absent
         self.largest_timestamp = NO_TIMESTAMP  # valid after ensure_indexes_loaded
@@ -769,7 +769,7 @@ class LogSegments:
         self._on_removed: Callable[[LogSegment], None] | None = on_removed
         self._base_offsets: list[int] = []
         self._segments: list[LogSegment] = []
-        self._open_sealed: dict[int, LogSegment] = {}  # least recently used first
+        self._open_sealed: tuple[LogSegment, ...] = ()  # least recently used first
         self.active: LogSegment  # set by the first add; written by add and remove
 
     def add(self, segment: LogSegment) -> None:
@@ -793,7 +793,7 @@ class LogSegments:
         index = bisect_left(self._base_offsets, segment.base_offset)
         assert self._segments[index] is segment
         del self._base_offsets[index], self._segments[index]
-        self._open_sealed.pop(segment.base_offset, None)
+        self._open_sealed = tuple(self._other_open_sealed(segment))
         if self._segments:
             self.active = self._segments[-1]
         self._notify_removed(segment)
@@ -807,7 +807,7 @@ class LogSegments:
         removed = self._segments
         self._base_offsets, self._segments = [segment.base_offset], [segment]
         self.active = segment
-        self._open_sealed.clear()
+        self._open_sealed = ()
         for removed_segment in removed:
             self._notify_removed(removed_segment)
 
@@ -873,12 +873,16 @@ class LogSegments:
         """
         if segment.is_active:
             return
-        self._open_sealed.pop(segment.base_offset, None)
-        self._open_sealed[segment.base_offset] = segment
+        if self._open_sealed and self._open_sealed[-1] is segment:
+            return
+        self._open_sealed = (*self._other_open_sealed(segment), segment)
         if len(self._open_sealed) > MAX_OPEN_SEALED_SEGMENTS:
-            least_recently_used = self._open_sealed.pop(next(iter(self._open_sealed)))
+            least_recently_used, self._open_sealed = self._open_sealed[0], self._open_sealed[1:]
             if not least_recently_used.log.has_pending_writes:  # closing would discard appends that are only in memory
                 least_recently_used.release_files()
+
+    def _other_open_sealed(self, segment: LogSegment) -> list[LogSegment]:
+        return [other for other in self._open_sealed if other.base_offset != segment.base_offset]
 
     def size_bytes(self) -> int:
         """Return the total size of the `.log` files."""

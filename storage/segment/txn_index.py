@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptIndex, DiskFull
-from odradek.storage.segment.names import CLEANED_SUFFIX
+from odradek.storage.segment.names import CLEANED_SUFFIX, TXN_INDEX_SUFFIX, resolve_index_path
 from odradek.storage.segment.open_files import OpenSegmentHandle
 
 ENTRY = Struct(">hqqqq")
@@ -52,20 +52,25 @@ class TransactionIndex:
 
     Args:
         fs: The file system that holds the log.
-        path: Path of the `.txnindex` file, which need not exist.
+        path: Path of the `.txnindex` file, which need not exist, or of the segment's `.log`.
         base_offset: Base offset of the segment.
     """
 
-    __slots__ = ("_file", "_fs", "_unwritten", "base_offset", "open_segment_handle", "path", "size")
+    __slots__ = ("_file", "_fs", "_path", "_unwritten", "base_offset", "open_segment_handle", "size")
 
     def __init__(self, fs: FileSystem, path: str, base_offset: int) -> None:
         self._fs = fs
-        self.path = path
+        self._path = path
         self.base_offset = base_offset
         self.size = 0  # bytes in use
         self._unwritten = b""  # the last entries, while the disk is full
         self._file: File | None = None
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
+
+    @property
+    def path(self) -> str:
+        """The path of the file."""
+        return resolve_index_path(self._path, TXN_INDEX_SUFFIX)
 
     def load(self, size_bytes: int) -> None:
         """Initialize from the size of an existing file.
@@ -204,7 +209,7 @@ class TransactionIndex:
 
     def set_path(self, path: str) -> None:
         """Update the path after the file or its directory was renamed."""
-        self.path = path
+        self._path = path
 
     def _open(self, *, create: bool) -> File:
         if self._file is None:
