@@ -49,11 +49,11 @@ LARGE_RESPONSE_BYTES: Final = 4 * 1024 * 1024
 MAX_LARGE_REQUESTS: Final = 2
 """Requests that exceed either threshold need one of this many slots, which bounds their total memory."""
 SLOT_LEASE_S: Final = 10.0
-"""A request that takes longer, for example because it waits for a rebalance, continues without its slot."""
+"""A request that takes longer, for example because it waits for a disk, continues without its slot."""
 SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
 _REBALANCE_APIS: Final = (ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP)
-"""A client can make these wait for their whole lease at no cost, so they have their own slots."""
+"""These have their own slots: a rebalance has a deadline, and a SyncGroup can wait for its whole lease at no cost."""
 
 
 class _Backlog:
@@ -218,12 +218,25 @@ class _DispatchedRequest(PendingRequest):
         self._is_large = True
         await self._acquire_slot(self._dispatcher.request_backlog)
         try:
-            await self.await_handler(self._dispatcher.decode_and_handle(self._entry, frame, position, self.context))
+            await self.await_handler(self._decode_and_handle(frame, position))
             if self._is_operation_working():
                 await get_run_queue().repeat(self._is_operation_working)
         finally:
             if not self._is_encoding:
                 self._release_slot()
+
+    async def _decode_and_handle(self, frame: memoryview, position: int) -> Any:
+        entry, context = self._entry, self.context
+        request = await self._dispatcher.decode_large(entry, frame, position, context)
+        if entry.api_key == ApiKey.JOIN_GROUP:
+            # Its rebalance waits for the other members, whose requests need the slot. It keeps few protocols, so the
+            # decoded request is hardly larger than its frame.
+            self._release_slot()
+        context.continues_after_disconnect = False
+        result = entry.route.handler(request, context)
+        if not hasattr(result, "__await__"):
+            return result
+        return await (result if context.request_quotas is None else context.request_quotas.run_timed(result))
 
     def _is_operation_working(self) -> bool:
         waiter = self.waiter
@@ -398,10 +411,8 @@ class RequestDispatcher:
             if entry.route.is_quota_exempt:
                 context.request_quotas.exempt_from_request_quota()
 
-    async def decode_and_handle(
-        self, entry: _RouteEntry, frame: memoryview, position: int, context: RequestContext
-    ) -> Any:
-        """Decode a large request in the executor and return its handler's result."""
+    async def decode_large(self, entry: _RouteEntry, frame: memoryview, position: int, context: RequestContext) -> Any:
+        """Decode a large request in the executor and return it, or raise CloseConnection."""
         limit, started_ns = self._stats.limits.request_elements, self.monotonic_ns()
         request = await self._run_in_executor(
             partial(_try_decode, entry, frame, position, context.api_version, limit.maximum)
@@ -413,11 +424,7 @@ class RequestDispatcher:
             entry.stats.malformed_count += 1
             raise CloseConnection(str(request))
         self._attach_quotas(entry, context, len(frame), started_ns)
-        context.continues_after_disconnect = False
-        result = entry.route.handler(request, context)
-        if not hasattr(result, "__await__"):
-            return result
-        return await (result if context.request_quotas is None else context.request_quotas.run_timed(result))
+        return request
 
     def _run_handler(
         self, entry: _RouteEntry, request: Any, context: RequestContext, started_ns: int

@@ -20,10 +20,12 @@ from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
+from odradek.protocol.messages.join_group import JoinGroupRequest
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 from odradek.protocol.messages.sync_group import SyncGroupRequest
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
@@ -453,3 +455,20 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
     rebalanced.set()
     assert ApiKey.LIST_GROUPS in handled
     await handlers
+
+
+async def test_large_join_requests_do_not_wait_for_each_other(harness: DispatcherHarness) -> None:
+    member_count = 5 * MAX_LARGE_REQUESTS
+    rebalance = asyncio.Barrier(member_count)
+
+    async def join(request: Any, context: RequestContext) -> None:
+        await rebalance.wait()
+
+    routes = {key: Route(key, 0, 4, join) for key in (ApiKey.JOIN_GROUP, ApiKey.API_VERSIONS)}
+    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0)
+    subscription = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
+    frame = to_frame(build_request(JoinGroupRequest, {("protocols",): 1}, str, metadata=subscription), 4)[4:]
+    requests = [run_on_new_connection(harness, frame) for _ in range(member_count)]
+    async with asyncio.timeout(30):  # shorter than the leases that the last member would have to wait for
+        await asyncio.gather(*(request.handler for request in requests))
+    assert [request.outcome for request in requests] == [[]] * member_count
