@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
@@ -101,11 +102,13 @@ class TransactionMarkerSender:
             return await self._write_with_retries(
                 partitions[0], transactional_id, transaction, coordinator_epoch, is_cancelled
             )
-        chunks = []
+        chunks: deque[asyncio.Future[list[bool]]] = deque()
         try:
             for start in range(0, len(partitions), MARKERS_PER_YIELD):
                 if start:
                     await asyncio.sleep(0)  # without waiting for the earlier markers, whose disk may hang
+                while chunks and chunks[0].done() and all(chunks[0].result()):
+                    chunks.popleft()  # a finished task takes hundreds of bytes
                 writes = (
                     self._write_with_retries(tp, transactional_id, transaction, coordinator_epoch, is_cancelled)
                     for tp in partitions[start : start + MARKERS_PER_YIELD]
