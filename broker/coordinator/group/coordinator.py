@@ -70,6 +70,7 @@ T = TypeVar("T")
 MAX_CHUNK_KEY_BYTES = 4 * 1024 * 1024
 """Limits the chunks of a group with a very long id, which every record repeats."""
 GROUPS_PER_DELETION = 200
+MAX_INLINE_TOPIC_HASHES = 1000
 
 NO_LEADER_EPOCH = -1
 
@@ -386,6 +387,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
+        if request.topic_names and len(request.topic_names) > MAX_INLINE_TOPIC_HASHES:
+            await self._context.topic_hashes.preload(request.topic_names, self._context.image)
         return await self._runtime.execute(partition, lambda shard: shard.consumer_group_heartbeat(request))
 
     def _partition_for_member_request(self, group_id: str) -> int:

@@ -9,13 +9,14 @@ Mirrors Kafka's Utils.computeTopicHash and computeGroupHash (KIP-1101).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from struct import Struct, pack
 
 from xxhash import xxh3_64_intdigest
 
 from odradek.broker.coordinator.runtime.internal_topics import java_string_length
 from odradek.broker.metadata.image import MetadataImage, TopicImage
+from odradek.broker.runtime.slicing import sliced
 
 _VERSION_AND_TOPIC_ID = Struct("<bqq")
 _INT = Struct("<i")
@@ -68,7 +69,7 @@ class TopicHashCache:
 
     def group_hash(self, topic_names: Iterable[str], image: MetadataImage) -> int:
         """Return the signed 64-bit hash of the named topics that exist, or 0 if none does."""
-        racks = {broker_id: broker.rack for broker_id, broker in image.brokers.items()}
+        racks = _racks(image)
         name_set, topics, cache = frozenset(topic_names), image.topics_by_name, self._group_hashes
         if cache.topics is not topics or cache.racks != racks:
             cache = self._group_hashes = _GroupHashCache(topics, racks)
@@ -89,6 +90,14 @@ class TopicHashCache:
         hashes = [self._get_topic_hash(topics[name], racks) for name in existing_names]
         return _to_signed(xxh3_64_intdigest(pack(f"<{len(hashes)}q", *hashes)))
 
+    async def preload(self, topic_names: Iterable[str], get_image: Callable[[], MetadataImage]) -> None:
+        """Hash topics in time slices, so that `group_hash` of a large subscription blocks the event loop less."""
+        racks = _racks(get_image())
+        async for name in sliced(topic_names):
+            topic = get_image().topics_by_name.get(name)  # a topic that was deleted meanwhile would never be evicted
+            if topic is not None:
+                self._get_topic_hash(topic, racks)
+
     def evict(self, name: str) -> None:
         """Remove a deleted topic from the cache."""
         self._topic_hashes.pop(name, None)
@@ -100,6 +109,10 @@ class TopicHashCache:
         hash_value = topic_hash(topic, racks)
         self._topic_hashes[topic.name] = (topic, racks, hash_value)
         return hash_value
+
+
+def _racks(image: MetadataImage) -> dict[int, str | None]:
+    return {broker_id: broker.rack for broker_id, broker in image.brokers.items()}
 
 
 def find_existing_topics(names: frozenset[str], topics: Mapping[str, TopicImage]) -> list[str]:

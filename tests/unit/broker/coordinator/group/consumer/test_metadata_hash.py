@@ -42,3 +42,11 @@ def test_cache_is_bounded_by_topic_name_count(monkeypatch: pytest.MonkeyPatch) -
         assert 1 <= len(hashes._group_hashes) <= 5
     hashes.group_hash([f"large-{number}" for number in range(1000)], image)
     assert len(hashes._group_hashes) == 0
+
+
+async def test_preloaded_topics_are_not_hashed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    hashes, image, names = TopicHashCache(), image_of(a=1, b=2), ["a", "b", "missing"]
+    expected = TopicHashCache().group_hash(names, image)
+    await hashes.preload(names, lambda: image)
+    monkeypatch.delattr(metadata_hash, "topic_hash")
+    assert hashes.group_hash(names, image) == expected
