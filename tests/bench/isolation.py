@@ -7,6 +7,7 @@ Unlike the wait, it hardly depends on other work on the machine.
 
 import argparse
 import contextlib
+import gc
 import multiprocessing
 import re
 import sys
@@ -82,6 +83,7 @@ class Run:
         )
 
     def _probe(self, pipe: Connection) -> None:
+        gc.disable()  # a collection of the inherited requests would count as a wait
         schedstat = Path(f"/proc/{self.broker.pid}/schedstat")  # of the main thread, which runs the event loop
         batch = batches.from_values("probe", timestamp=int(time.time() * 1000))
         wait_ns = loop_ns = 0
@@ -155,7 +157,8 @@ def main() -> int:
         print("\n".join(scenario.name for scenario in scenarios))
         return 0
     print("wait ms loop CPU ms RSS MB time s  target  load")
-    misses = []
+    gc.set_threshold(1_000_000)  # halves the time to build a request
+    misses, started = [], time.perf_counter()
     for scenario in scenarios:
         with tempfile.TemporaryDirectory(prefix="odradek-isolation-") as directory:
             run = Run(BrokerProcess(Path(directory), scenario.properties))
@@ -170,6 +173,7 @@ def main() -> int:
                 if run.broker.process is not None:
                     run.broker.kill()
             misses += run.misses
+    print(f"{len(scenarios)} scenarios took {(time.perf_counter() - started) / 60:.1f} minutes")
     print(f"{len(misses)} loads missed the targets (wait <= {MAX_WAIT_MS} ms, RSS < {MAX_RSS_MB} MB)")
     return 1 if misses else 0
 
