@@ -86,6 +86,8 @@ class Executors:
             future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
             await asyncio.wait((future,))
             raise
+        finally:
+            del future  # its exception refers to this frame, and the cycle would keep the caller's request
 
     def _track(self, future: asyncio.Future[T], log_dir: str) -> asyncio.Future[T]:
         self._running[future] = log_dir

@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.runtime.gc_tuning import gc_disabled
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages import REQUESTS
 from odradek.testing import EmbeddedBroker
 from tests.bench import soak
+from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 from tests.support.raw_client import RawClient, eventually
 
 CONFIG = {
@@ -62,4 +65,27 @@ def test_deleted_topics_segments_groups_and_connections_leave_no_cycles(tmp_path
         with cyclic_garbage() as counts:
             for cycle in range(1, 7):
                 churn(cycle)
+        assert not counts
+
+
+def test_requests_are_not_kept_in_cycles_by_their_errors() -> None:
+    config = {**CONFIG, "auto.create.topics.enable": False}
+    with EmbeddedBroker(config, in_process=True) as broker:
+        host, port = broker.bootstrap_servers.split(":")
+        frames = []
+        with RawClient((host, int(port))) as client:
+            for key, (_, version) in client.versions().items():
+                message_type = REQUESTS[ApiKey(key)]
+                for path in array_paths(message_type, version):
+                    for name in (str, "?{}".format):
+                        frames.append(to_frame(build_request(message_type, counts_along(path, 5), name), version))
+
+        def send_all() -> None:
+            for frame in frames:
+                with RawClient((host, int(port))) as client:
+                    exchange(client, frame)
+
+        send_all()  # imports the modules that are loaded on first use
+        with cyclic_garbage() as counts:
+            send_all()
         assert not counts

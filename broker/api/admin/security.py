@@ -265,7 +265,7 @@ class AclsApi:
                 lambda image: plan_create_acls(image, acls, self._new_acl_id), size=len(acls)
             )
         except MetadataError as exc:
-            errors = [exc] * len(acls)
+            errors = [exc.with_traceback(None)] * len(acls)  # this frame would be in a reference cycle
         return CreateAclsResponse(results=lazy_map(lambda error: _build_creation_result(error, context), errors))
 
     async def delete_acls(self, request: DeleteAclsRequest, context: RequestContext) -> DeleteAclsResponse:
@@ -288,7 +288,7 @@ class AclsApi:
                 lambda image: plan_delete_acls(image, filters), size=len(filters) * (1 + len(self._image().access.acls))
             )
         except MetadataError as exc:
-            results = [AclDeleteResult(error=exc)] * len(filters)
+            results = [AclDeleteResult(error=exc.with_traceback(None))] * len(filters)
         return DeleteAclsResponse(
             filter_results=lazy_map(lambda result: _build_filter_result(result, context), results)
         )
