@@ -150,20 +150,15 @@ class Broker:
         reason = await asyncio.shield(self._shutdown_reason)
         logger.log(logging.ERROR if self._exit_status else logging.INFO, "stopping reason=%s", reason)
 
-    def request_shutdown(self, reason: str) -> bool:
-        """Wake up `wait_for_shutdown_request`.
+    def request_shutdown(self, reason: str) -> None:
+        """Wake up `wait_for_shutdown_request`, unless shutdown has already been requested.
 
         Args:
             reason: Text for the shutdown log line.
-
-        Returns:
-            False if shutdown had already been requested.
         """
-        if self._shutdown_reason.done():
-            return False
-        self._shutdown_reason.set_result(reason)
-        self._storage.stall_monitor.is_stopping = True  # startup stops waiting for a stalled disk
-        return True
+        if not self._shutdown_reason.done():
+            self._shutdown_reason.set_result(reason)
+            self._storage.stall_monitor.is_stopping = True  # startup stops waiting for a stalled disk
 
     async def stop(self) -> int:
         """Shut down all components.

@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import sys
+import time
 from typing import NoReturn, Protocol
 
 import uvloop
@@ -30,6 +31,9 @@ from odradek.storage.errors import StorageError
 
 STARTUP_ERRORS = (StorageError, MetadataError, OSError)
 """Expected startup errors, which do not indicate a bug."""
+
+DUPLICATE_SIGNAL_WINDOW_S = 1.0
+"""One signal can arrive twice: `timeout` sends it to the process group, and `make` forwards it to its child."""
 
 
 class StartupListener(Protocol):
@@ -91,9 +95,7 @@ def run(resolver: ConfigResolver, listener: StartupListener | None = None) -> in
 
 async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
     broker = Broker(resolver, raise_fd_limit(), gc_disabled)
-    loop = asyncio.get_running_loop()
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, _on_signal, broker, signum)
+    _install_signal_handlers(broker)
     listener.on_starting(broker)
     try:
         await broker.start()
@@ -124,7 +126,18 @@ def _check_heap_periodically(policy: FullCollectionPolicy) -> None:
     asyncio.get_running_loop().call_later(HEAP_CHECK_INTERVAL_S, _check_heap_periodically, policy)
 
 
-def _on_signal(broker: Broker, signum: signal.Signals) -> None:
-    """Shut down gracefully on the first signal and exit immediately on the second."""
-    if not broker.request_shutdown(signum.name):
-        os._exit(128 + signum)
+def _install_signal_handlers(broker: Broker) -> None:
+    """Shut down gracefully on the first signal, and exit immediately on a later one that is not a duplicate."""
+    loop = asyncio.get_running_loop()
+    first_signal_s: float | None = None
+
+    def on_signal(signum: signal.Signals) -> None:
+        nonlocal first_signal_s
+        if first_signal_s is None:
+            first_signal_s = time.monotonic()
+            broker.request_shutdown(signum.name)
+        elif time.monotonic() - first_signal_s >= DUPLICATE_SIGNAL_WINDOW_S:
+            os._exit(128 + signum)
+
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, on_signal, signum)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.server.main import DUPLICATE_SIGNAL_WINDOW_S
 from tests.support import batches
 from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, is_reference_run
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
@@ -83,6 +84,15 @@ def test_stalled_client_does_not_block_shutdown(broker_factory: BrokerFactory) -
     assert clean_shutdown_marker(broker).exists()
 
 
+def test_signals_that_arrive_together_cause_one_clean_shutdown(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory()
+    # The kernel would merge two pending SIGTERMs.
+    for signum in (signal.SIGSTOP, signal.SIGTERM, signal.SIGINT, signal.SIGCONT):
+        broker.signal(signum)
+    assert broker.wait(timeout_s=10) == 0
+    assert clean_shutdown_marker(broker).exists()
+
+
 def test_second_sigterm_exits_immediately(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with RawClient((broker.host, broker.port)) as client:
@@ -94,6 +104,7 @@ def test_second_sigterm_exits_immediately(broker_factory: BrokerFactory) -> None
         eventually(lambda: 'request="fetch"' in broker.http_get("/metrics"), what="the broker to process the fetch")
         broker.signal(signal.SIGTERM)
         eventually(lambda: "stopping reason=SIGTERM" in broker.log_text(), what="shutdown to begin")
+        time.sleep(DUPLICATE_SIGNAL_WINDOW_S)
         broker.signal(signal.SIGTERM)
         assert broker.wait(timeout_s=5) == 128 + signal.SIGTERM
     assert not clean_shutdown_marker(broker).exists()
