@@ -23,6 +23,7 @@ See Kafka's KafkaApis.handleTopicMetadataRequest, DescribeTopicPartitionsRequest
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Collection, Iterable
 from dataclasses import replace
@@ -301,6 +302,7 @@ class MetadataApi:
         # Encoded all-topics responses, valid only for `_response_cache_image`.
         self._response_cache: dict[tuple[int, ListenerConfig, bool, bool], EncodedResponse] = {}
         self._response_cache_image: MetadataImage | None = None
+        self._encoding_lock = asyncio.Lock()  # lets concurrent requests share a response instead of each encoding it
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -387,17 +389,17 @@ class MetadataApi:
             request.include_cluster_authorized_operations,
         )
         responses = self._response_cache  # replaced if the image changes during encoding
-        response = responses.get(key)
-        if response is None:
-            topics = self._topic_cache.get_all(image, include_authorized_operations=include_authorized_operations)
-            body = bytearray()
-            await collect(
-                encode_incrementally(self._build_response(topics, request, context), context.api_version, body, {})
-            )
-            response = responses[key] = EncodedResponse(
-                bytes(body), 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None
-            )
-        return response
+        if key in responses:
+            return responses[key]
+        async with self._encoding_lock:
+            if key not in responses:
+                topics = self._topic_cache.get_all(image, include_authorized_operations=include_authorized_operations)
+                body = bytearray()
+                await collect(
+                    encode_incrementally(self._build_response(topics, request, context), context.api_version, body, {})
+                )
+                responses[key] = EncodedResponse(bytes(body), 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None)
+        return responses[key]
 
     def _build_response(
         self, topics: list[MetadataResponseTopic], request: MetadataRequest, context: RequestContext

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime import slicing
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
@@ -288,3 +290,17 @@ async def test_throttle_time_can_be_set_in_encoded_response(api: MetadataApi, ve
     reported = decode(MetadataResponse, version, response.with_throttle_time(77).body)
     assert reported.throttle_time_ms == (77 if version >= 3 else 0)
     assert replace(reported, throttle_time_ms=0) == decode(MetadataResponse, version, response.body)
+
+
+async def test_concurrent_requests_for_all_topics_share_one_encoding(
+    api: MetadataApi, controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await controller.create_topics([NewTopic("large", 2_000, 1)])
+    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+    context = RequestContext(1, PLAINTEXT_LISTENER, "127.0.0.1", 3, 12, 7, "test")
+    cancelled, *requests = [asyncio.create_task(api.metadata(MetadataRequest(topics=None), context)) for _ in range(4)]
+    await asyncio.sleep(0)
+    assert cancelled.cancel()
+    first, *others = await asyncio.gather(*requests)
+    assert all(response is first for response in others)
+    assert len(decode(MetadataResponse, 12, first.body).topics) == 3
