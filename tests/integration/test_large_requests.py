@@ -116,6 +116,39 @@ def test_large_commit_is_stored_in_order(peer: RawClient, unique: str) -> None:
     assert [row.committed_offset for row in topic.partitions] == list(range(4090, 4100))
 
 
+def test_large_offset_changes_are_completed_after_a_disconnect(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory()
+    with RawClient((broker.host, broker.port)) as client:
+        client.create_topic("t", 2)
+
+        def committed() -> list[int]:
+            topics = client.request("offset_fetch", 7, group_id="g", topics=None).topics
+            return [row.partition_index for topic in topics for row in topic.partitions]
+
+        def disconnect_after_first_change(api: str, version: int) -> None:
+            rows, before = [{"partition_index": index} for index in [0] * 40_000 + [1]], committed()
+            with RawClient(client.address) as sender:
+                sender.send(api, version, group_id="g", topics=[{"name": "t", "partitions": rows}])
+                eventually(lambda: committed() != before, interval_s=0.001)
+
+        disconnect_after_first_change("offset_commit", 8)
+        eventually(lambda: committed() == [0, 1])
+        disconnect_after_first_change("offset_delete", 0)
+        eventually(lambda: committed() == [])
+
+
+def test_deletion_of_several_groups_is_completed_after_a_disconnect(peer: RawClient, unique: str) -> None:
+    peer.create_topic(unique)
+    names = [f"{unique}-{index}" for index in range(20)]
+    for name in names:
+        topics = [{"name": unique, "partitions": [{"partition_index": 0}]}]
+        [topic] = peer.request("offset_commit", 8, group_id=name, topics=topics).topics
+        assert topic.partitions[0].error_code == 0
+    with RawClient(peer.address) as sender:
+        sender.send("delete_groups", 2, groups_names=names)
+    eventually(lambda: not any(group.group_id in names for group in peer.request("list_groups", 4).groups))
+
+
 def test_error_messages_do_not_repeat_a_long_topic_name(peer: RawClient) -> None:
     rows = [{"index": index} for index in range(100)]
     response = peer.request("produce", 9, acks=1, topic_data=[{"name": "x" * 32_767, "partition_data": rows}])

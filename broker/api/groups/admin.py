@@ -104,6 +104,7 @@ class GroupAdminApi:
 
     async def delete_groups(self, request: DeleteGroupsRequest, context: RequestContext) -> DeleteGroupsResponse:
         """Delete groups that have no members."""
+        context.continues_after_disconnect = True
         codes = await self._coordinator.delete_groups(request.groups_names)
         return DeleteGroupsResponse(
             results=lazy_map(

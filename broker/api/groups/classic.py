@@ -122,6 +122,7 @@ class ClassicGroupApi:
             )
         else:
             leaving_members = [LeavingMember(request.member_id)]
+        context.continues_after_disconnect = True
         try:
             results = await self._coordinator.leave(request.group_id, leaving_members)
         except CoordinatorError as exc:

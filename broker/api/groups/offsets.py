@@ -158,6 +158,7 @@ class GroupOffsetsApi:
             if time_slice.step():
                 await asyncio.sleep(0)
         if entries:
+            context.continues_after_disconnect = True
             codes = await self._commit(request, context.api_version, entries)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
@@ -522,6 +523,7 @@ class OffsetDeleteApi:
         topics = [topic for topic in request.topics if topic.partitions]
         requested = await collect((topic.name, entry.partition_index) for topic in topics for entry in topic.partitions)
         existing = [tp async for tp in sliced(requested) if image.partition(TopicPartition(*tp)) is not None]
+        context.continues_after_disconnect = True
         try:
             codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
         except CoordinatorError as exc:
