@@ -61,10 +61,10 @@ async def sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> Asy
         time_slice: Shared by nested loops, whose steps then add up.
 
     Yields:
-        The items in order.
+        The items in order. No other task runs between reading an item from `items` and yielding it.
     """
     time_slice = time_slice or TimeSlice()
     for item in items:
+        yield item
         if time_slice.step():
             await asyncio.sleep(0)
-        yield item

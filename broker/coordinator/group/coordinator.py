@@ -603,7 +603,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if self._runtime.is_loading:
             raise CoordinatorLoadInProgress
         for shard in self.shards():
-            yield from list(shard.all_groups())
+            # Look each group up again, because it may have been deleted or converted to the other type.
+            yield from filter(None, map(shard.find_group, [*shard.classic_groups, *shard.consumer_groups]))
 
     async def delete_groups(self, group_ids: Sequence[str]) -> dict[str, ErrorCode]:
         """Delete empty groups and their offsets.
@@ -617,11 +618,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         codes: dict[str, ErrorCode] = dict.fromkeys(group_ids, ErrorCode.GROUP_ID_NOT_FOUND)
         if self._is_closed:
             return dict.fromkeys(group_ids, ErrorCode.COORDINATOR_NOT_AVAILABLE)
-        if not self._partition_count:
+        partition_count = self._partition_count
+        if not partition_count:
             return codes
         by_partition: dict[int, list[str]] = {}
         async for group_id in sliced(codes):
-            by_partition.setdefault(partition_for(group_id, self._partition_count), []).append(group_id)
+            by_partition.setdefault(partition_for(group_id, partition_count), []).append(group_id)
         for partition, partition_group_ids in by_partition.items():
             for start in range(0, len(partition_group_ids), GROUPS_PER_DELETION):
                 chunk = partition_group_ids[start : start + GROUPS_PER_DELETION]

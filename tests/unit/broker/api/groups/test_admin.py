@@ -6,11 +6,13 @@ from typing import Any
 import pytest
 
 from odradek.broker.coordinator.runtime.internal_topics import partition_for
+from odradek.broker.runtime import slicing
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
+from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import NODE_ID, GroupRig, StorageDown, settle
 from tests.support.sim.members import join_request, leave_request, sync_request
 
@@ -239,3 +241,28 @@ async def test_key_types(version: int) -> None:
         assert result.error_code == code
         assert (result.error_message is None) == (code == E.NONE)
     assert harness.created == []
+
+
+async def test_list_shows_the_new_type_of_groups_converted_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+    harness = GroupRig(partition_count=1)
+    group_ids = [f"g{index}" for index in range(20)]
+    for group_id in group_ids:
+        await harness.commit(group_id, 1)
+    listing = asyncio.create_task(list_groups(harness))
+    await asyncio.sleep(0)
+    for group_id in group_ids:
+        await SimConsumer(harness, "member", group=group_id).join()
+    assert not listing.done()
+    listed = await listing
+    assert list(listed) == group_ids
+    assert {(g.group_type, g.group_state) for g in listed.values()} == {("classic", "Empty"), ("consumer", "Stable")}
+
+
+async def test_delete_survives_the_deletion_of_the_offsets_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+    harness = GroupRig()
+    deletion = harness.start(DeleteGroupsRequest(groups_names=[f"g{index}" for index in range(20)]), 2)
+    await asyncio.sleep(0)
+    harness.coordinator.update_leadership(0, ())
+    assert [result.error_code for result in (await deletion).results] == [E.NOT_COORDINATOR] * 20
