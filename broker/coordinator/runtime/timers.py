@@ -34,20 +34,26 @@ class TimeSource(Protocol):
 
 
 class Timer:
-    """A restartable one-shot timer. `deadline_ms` is None while it is not running."""
+    """A restartable one-shot timer. `deadline_ms` is None while it is not running.
 
-    __slots__ = ("_args", "_callback", "_queue", "deadline_ms", "heap_entry_due_ms")
+    `has_fired` is true from expiry until the next `start` or `cancel`. If the callback only queues an operation, that
+    operation must check it, because an earlier one in the queue may restart or cancel the timer.
+    """
+
+    __slots__ = ("_args", "_callback", "_queue", "deadline_ms", "has_fired", "heap_entry_due_ms")
 
     def __init__(self, queue: TimerQueue, callback: Callable[..., None], args: tuple[object, ...]) -> None:
         self._args = args
         self._queue = queue
         self._callback = callback
         self.deadline_ms: float | None = None
+        self.has_fired = False
         # Due time of this timer's heap entry, or None if it has no entry.
         self.heap_entry_due_ms: float | None = None
 
     def start(self, delay_ms: float) -> None:
         """Start or restart the timer."""
+        self.has_fired = False
         queue = self._queue
         deadline_ms = queue.now_ms() + delay_ms
         self.deadline_ms = deadline_ms
@@ -56,10 +62,12 @@ class Timer:
 
     def cancel(self) -> None:
         """Stop the timer."""
+        self.has_fired = False
         self.deadline_ms = None
 
     def fire(self) -> None:
         """Run the callback."""
+        self.has_fired = True
         self.deadline_ms = None
         self._callback(*self._args)
 

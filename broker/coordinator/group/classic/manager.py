@@ -248,7 +248,7 @@ class Rebalancer:
             self._remove_group_if_unused(group)
             return CoordinatorResult(None)
         member = group.members.get(member_id)
-        if member is None or member.has_satisfied_heartbeat:
+        if member is None or member.has_satisfied_heartbeat or not member.session_timer.has_fired:
             return CoordinatorResult(None)
         logger.info("group member session expired group=%s member=%s", group_id, member_id)
         return self.remove_member(group, member, f"removing member {member_id} on heartbeat expiration")

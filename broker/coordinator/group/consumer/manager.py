@@ -705,6 +705,8 @@ class ClassicMemberHandler:
         timers.schedule_session_timeout(group.group_id, member_id, member.classic_info.session_timeout_ms)
         must_rejoin = (
             member.epoch < group.assignment_epoch
+            # Without KIP-848 members and their heartbeats, only a JoinGroup computes the next target assignment.
+            or (group.assignment_epoch < group.epoch and group.all_members_classic_except(()))
             or member.state is MemberState.UNREVOKED_PARTITIONS
             or (
                 member.state is MemberState.UNRELEASED_PARTITIONS

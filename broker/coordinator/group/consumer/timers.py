@@ -115,8 +115,15 @@ class MemberTimers:
 
     def _create_fence_timer(self, group_id: str, member_id: str, reason: str) -> Timer:
         return self._timer_queue.create_timer(
-            partial(self._submit, partial(self._fence, group_id, member_id, reason, None))
+            self._submit, partial(self._fence_if_expired, group_id, member_id, reason)
         )
+
+    def _fence_if_expired(self, group_id: str, member_id: str, reason: str) -> CoordinatorResult[None]:
+        member_timers = self._timers_by_member.get((group_id, member_id))
+        timers = () if member_timers is None else (member_timers.session, member_timers.join, member_timers.sync)
+        if any(timer is not None and timer.has_fired for timer in timers):
+            return self._fence(group_id, member_id, reason, None)
+        return CoordinatorResult(None)
 
     def _on_rebalance_timeout(self, group_id: str, member_id: str) -> None:
         member_timers = self._timers_by_member.get((group_id, member_id))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -151,6 +152,45 @@ async def test_first_consumer_member_upgrades_group_and_last_downgrades_it() -> 
     restarted = rig.restarted()
     group = restarted.coordinator.get_group("g")
     assert isinstance(group, ClassicGroup) and group.generation_id == classic_member.generation
+
+
+@pytest.mark.parametrize("assignment_interval_ms", [0, 1_000])
+async def test_classic_members_take_over_partitions_if_downgrade_is_disabled(assignment_interval_ms: int) -> None:
+    defaults = PerGroupConfig(45_000, 5_000, assignment_interval_ms)
+    rig = GroupRig(consumer=ConsumerGroupConfig(defaults=defaults, allows_downgrade=False))
+    classic_member = await classic_group(rig)
+    consumer_member = SimConsumer(rig, "new")
+    for _ in range(3):
+        await rig.time.advance(1_000)
+        await consumer_member.step()
+        await classic_member.catch_up()
+    assert len(classic_member.owned) < 3
+    await consumer_member.leave()
+    assert isinstance(rig.coordinator.get_group("g"), ConsumerGroup)
+    await rig.time.advance(assignment_interval_ms)
+    await classic_member.catch_up()
+    assert classic_member.owned == [0, 1, 2]
+    assert await classic_member.heartbeat() == 0
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_heartbeat_queued_before_the_session_timeout_keeps_the_member(is_upgraded: bool) -> None:
+    rig = GroupRig(consumer=CONFIG, partition_count=1)
+    member = await classic_group(rig)
+    if is_upgraded:
+        await SimConsumer(rig, "new").step()
+        await member.catch_up()
+    rig.log.stall = asyncio.Event()
+    commit = asyncio.create_task(rig.commit("other", 1))
+    await rig.time.advance(9_000)
+    heartbeat = asyncio.create_task(member.heartbeat())
+    await rig.time.advance(2_000)
+    rig.log.stall.set()
+    await commit
+    assert await heartbeat == 0
+    assert await member.heartbeat() == 0
+    await rig.time.advance(10_000)
+    assert await member.heartbeat() == ErrorCode.UNKNOWN_MEMBER_ID
 
 
 async def test_join_is_logged_once_for_each_protocol(caplog: pytest.LogCaptureFixture) -> None:
