@@ -31,6 +31,7 @@ from odradek.broker.metadata.takeover import check_can_serve
 from odradek.config.builders import build_group_coordinator_config, build_transaction_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig
+from odradek.storage.checkpoints.flush_state import read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import has_clean_shutdown, has_zookeeper_format
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
@@ -75,6 +76,9 @@ def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
     had_clean_shutdown = has_clean_shutdown(fs, os.path.dirname(directory))
     # A clean shutdown leaves a producer snapshot that is named after the log end offset.
     flushed_offset = max(list_snapshot_offsets(fs, directory), default=0) if had_clean_shutdown else 0
+    recorded = None if had_clean_shutdown else read_flushed_offset(fs, directory)
+    if recorded is not None:
+        flushed_offset = recorded.offset
     end_offset = 0
     for name in segments:
         end_offset = _verify_segment(fs, os.path.join(directory, name), is_last=name == segments[-1]) or end_offset
@@ -88,6 +92,10 @@ def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
     state = read_quorum_state(fs, directory)
     if state is not None and state.leader_epoch > 1:
         raise _lost_log_error(directory, state)
+    if recorded is not None and recorded.offset:
+        raise CorruptMetadata(
+            f"{directory} holds no records, but was flushed up to offset {recorded.offset}; {_REMEDY}"
+        )
     return False
 
 

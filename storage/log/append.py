@@ -47,6 +47,7 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.storage.checkpoints.flush_state import create_roll_marker
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import (
     CorruptIndex,
@@ -222,10 +223,11 @@ def should_roll(
     )
 
 
-def roll(state: LogState, new_base_offset: int) -> LogSegment:
+def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None) -> LogSegment:
     """Close the active segment to appends and create a new one. Blocks on file creation.
 
-    An empty active segment with the same base offset is recreated.
+    An empty active segment with the same base offset is recreated. `end_offset` is the offset after the last batch, if
+    that is not the log end offset.
 
     Raises:
         IndexTooSmall: segment.index.bytes is too small. The log is unchanged.
@@ -247,6 +249,7 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
             state.producers.map_end_offset = new_base_offset
             # No fsync is needed, because loading detects and replaces a partially written snapshot.
             take_snapshot(state.fs, state.path, state.producers, sync=False)
+            _mark_unflushed(state, active, state.offsets.log_end_offset if end_offset is None else end_offset)
             segment.create_files()
             state.segments.mark_used(active)
             # Record this segment's files for the next flush, which would otherwise skip them if the recovery point is
@@ -266,6 +269,15 @@ def roll(state: LogState, new_base_offset: int) -> LogSegment:
     if not is_recreated:
         state.on_rolled()
     return segment
+
+
+def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> None:
+    """Let recovery notice if a power failure removes the end of `segment`, which may hold a transaction marker."""
+    entries = state.producers.producers.values()
+    has_transactions = any(entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries)
+    if segment.size and (has_transactions or segment.txn_index.size):
+        create_roll_marker(state.fs, state.path, end_offset)
+        state.roll_markers += (end_offset,)
 
 
 class LogAppender:

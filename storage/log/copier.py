@@ -24,7 +24,7 @@ from typing import NamedTuple
 from odradek.protocol.records.batch import PREFIX_SIZE, parse_prefix
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageFailure
-from odradek.storage.log.append import LogAppender
+from odradek.storage.log.append import LogAppender, roll
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import complete_deletion, detach_segments_below_log_start
@@ -424,7 +424,10 @@ class LogCopier:
 
     def advance_log_end_offset(self, offset: int) -> None:
         """Advance the future log's end offset. The source's end offset can be beyond the end of its last batch."""
-        self._future_state.offsets.advance_log_end_offset(max(offset, self._future_state.offsets.log_end_offset))
+        state = self._future_state
+        if offset > state.offsets.log_end_offset:
+            state.with_storage_errors("roll", lambda: roll(state, offset))  # so that a file name records the offset
+            state.offsets.advance_log_end_offset(offset)
 
     def delete_segments_below_log_start(self) -> None:
         """Delete the future log's segments that are entirely below its log start offset."""

@@ -5,7 +5,8 @@ runs in any thread, and its result is applied on the event loop thread. A plan p
 keeps them open), so the log stays usable while it runs.
 
 A flush makes batches, indexes, the leader epoch checkpoint and directory entries durable. Only then does
-the recovery point advance.
+the recovery point advance. The flush also records its offset in the partition directory, without another fsync, because
+the recovery point is checkpointed much later.
 
 A flush that producers wait for may skip the active segment's indexes, which saves two of three fsyncs. The checkpointed
 recovery point then stays behind until a full flush, so recovery rebuilds those indexes from the `.log`.
@@ -21,9 +22,11 @@ from __future__ import annotations
 
 import os.path
 from collections.abc import Callable
+from contextlib import suppress
 
 from odradek.config.views import LONG_MAX
-from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.checkpoints.flush_state import FlushedOffset, remove_roll_markers, write_flushed_offset
+from odradek.storage.env.fs import File
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
@@ -39,7 +42,7 @@ class FlushPlan:
     use, and are skipped if they have been deleted.
 
     Args:
-        fs: The file system that holds the log.
+        state: The log.
         files: Open files of the active segment.
         paths_to_sync: Files to fsync by path: those of sealed segments and `LogState.unsynced_files`.
         directories: The partition directory and possibly its parent; empty if no directory entries changed.
@@ -53,8 +56,12 @@ class FlushPlan:
         "_directories",
         "_files",
         "_fs",
+        "_records_offset",
+        "_state",
+        "_truncation_count",
         "epoch_checkpoint",
         "paths_to_sync",
+        "roll_markers",
         "segment_sizes",
         "skips_indexes",
         "target_offset",
@@ -62,7 +69,7 @@ class FlushPlan:
 
     def __init__(
         self,
-        fs: FileSystem,
+        state: LogState,
         *,
         files: list[File],
         paths_to_sync: list[str],
@@ -74,7 +81,11 @@ class FlushPlan:
     ) -> None:
         for file in files:
             file.pin()
-        self._fs = fs
+        self._fs = state.fs
+        self._state = state
+        self._truncation_count = state.truncation_count
+        self._records_offset = target_offset > max(state.recorded_flush_offset, state.offsets.recovery_point)
+        self.roll_markers = [offset for offset in state.roll_markers if offset <= target_offset]
         self._files = files
         self.paths_to_sync = paths_to_sync
         self._directories = directories
@@ -103,6 +114,17 @@ class FlushPlan:
                 self._fs.sync_dir(path)
         except OSError as error:
             raise StorageFailure(f"cannot flush: {error}", path) from error
+        self._record()
+
+    def _record(self) -> None:
+        """Leave evidence of the flush for recovery. A failure is harmless, because the data is durable."""
+        state = self._state
+        if state.truncation_count != self._truncation_count:
+            return
+        with suppress(OSError):
+            remove_roll_markers(self._fs, state.path, self.roll_markers)
+            if self._records_offset and not state.is_closed:  # a clean shutdown writes the checkpoints
+                write_flushed_offset(self._fs, state.path, FlushedOffset(self.target_offset))
 
     def _sync_sealed(self, path: str) -> None:
         try:
@@ -282,7 +304,7 @@ class LogDurability:
         if has_unsaved_epochs:
             epoch_checkpoint, state.is_dir_dirty = state.epochs.plan_save(), True
         plan = FlushPlan(
-            state.fs,
+            state,
             files=files,
             paths_to_sync=paths_to_sync,
             directories=_dirty_directories(state),
@@ -320,6 +342,8 @@ class LogDurability:
         elif plan.target_offset >= state.offsets.recovery_point:
             state.unsynced_index_offset = LONG_MAX
         state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
+        if plan.roll_markers:
+            state.forget_roll_markers(plan.roll_markers)
         state.last_flush_ms = state.clock.now_ms()
         state.stats.flushes += 1
         for segment, size in plan.segment_sizes:

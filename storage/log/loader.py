@@ -5,7 +5,7 @@ These passes restore the log's invariants after a crash at any point:
 1. Remove temporary files: pending deletions and incomplete cleaner output.
 2. Finish interrupted compactions, replacing the source segments with the `.swap` files.
 3. Find the segments and remove orphaned indexes. A segment with a missing offset index or a corrupt transaction
-   index is recovered.
+   index is recovered. If the log had records and no segment is left, loading fails.
 4. After an unclean shutdown, recover all segments from the recovery point. `odradek.storage.log.recovery` decides
    whether damage is kept in place or the log is truncated.
 5. After a clean shutdown, trust the files, or validate only the active segment if so configured.
@@ -32,6 +32,7 @@ from typing import NamedTuple
 from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SUFFIX
+from odradek.storage.checkpoints.flush_state import FlushedOffset, parse_roll_markers, read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.env.fs import DirEntry, File
 from odradek.storage.errors import CorruptCheckpoint, CorruptIndex, CorruptRecord, InconsistentTopicId
@@ -53,10 +54,13 @@ from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
+    CLUSTER_METADATA_TOPIC,
+    FLUSHED_OFFSET_FILE,
     INDEX_SUFFIX,
     INDEX_SUFFIXES,
     LEADER_EPOCH_CHECKPOINT,
     LOG_SUFFIX,
+    PARTITION_METADATA,
     SWAP_SUFFIX,
     TEMPORARY_SUFFIXES,
     TIME_INDEX_SUFFIX,
@@ -224,10 +228,23 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     if len(files) < len(entries):
         _check_non_regular_files(state, entries)
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
-    segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
+    state.roll_markers = tuple(parse_roll_markers(files))
+    flushed = read_flushed_offset(state.fs, state.path) if FLUSHED_OFFSET_FILE in files else None
+    if flushed is not None and flushed.is_truncated and not parameters.had_clean_shutdown:
+        parameters = parameters._replace(
+            recovery_point=min(parameters.recovery_point, flushed.offset),
+            high_watermark=min(parameters.high_watermark, flushed.offset),
+        )
     has_quarantine = any(entry.is_dir and entry.name == QUARANTINE_DIR for entry in entries)
     marked = list_damaged(state.fs, state.path) if has_quarantine else set()
-    evidence = _collect_evidence(state, parameters, filter_snapshot_offsets(parsed_names.values()), marked)
+    evidence = _collect_evidence(state, parameters, list(parsed_names.values()), flushed, marked)
+    if not any(file.extension == LOG_SUFFIX and not file.suffix for file in parsed_names.values()):
+        # A crash can undo the creation of the first segment, but then also that of partition.metadata.
+        end_offset = evidence.likely_end_offset if PARTITION_METADATA in files else evidence.min_end_offset
+        is_metadata_log = state.tp.topic == CLUSTER_METADATA_TOPIC  # a snapshot may have its records
+        if end_offset > parameters.log_start_offset and not is_metadata_log:
+            raise CorruptRecord(f"all segments are missing: path={state.path} log_end_offset={end_offset}")
+    segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
     if (
         parameters.had_clean_shutdown
         and parameters.log_start_offset > evidence.flushed_offset == parameters.recovery_point > 0
@@ -236,7 +253,12 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         parameters = parameters._replace(log_start_offset=0)
     is_producer_state_rebuilt = _recover(state, parameters, evidence, segments_to_recover, progress)  # passes 4 and 5
     unmark_damaged(state.fs, state.path, marked - {segment.base_offset for segment in state.segments if segment.damage})
-    log_end_offset = _ensure_active_segment(state, parameters, evidence)  # pass 6
+    state.remove_roll_markers_after(max(state.segments.base_offsets(), default=-1))
+    log_end_offset = _ensure_active_segment(state, parameters)  # pass 6
+    if parameters.had_clean_shutdown and flushed not in (None, FlushedOffset(log_end_offset)):
+        state.fs.unlink(os.path.join(state.path, FLUSHED_OFFSET_FILE))  # stale; too high if Kafka truncated the log
+    elif flushed is not None:
+        state.recorded_flush_offset = flushed.offset
     log_start_offset = max(parameters.log_start_offset, state.segments.first().base_offset)  # pass 7
     state.epochs.truncate_from_end(log_end_offset)
     state.epochs.truncate_from_start(log_start_offset)
@@ -268,25 +290,34 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
 
 
 def _collect_evidence(
-    state: LogState, parameters: LoadParameters, snapshot_offsets: Sequence[int], damaged_segments: set[int]
+    state: LogState,
+    parameters: LoadParameters,
+    files: Sequence[SegmentFileName],
+    flushed: FlushedOffset | None,
+    damaged_segments: set[int],
 ) -> FlushEvidence:
     """Combine the recorded offsets. Checkpoints have no checksum, so no single one can raise the log end offset."""
     recovery_point, high_watermark, config = parameters.recovery_point, parameters.high_watermark, state.config
     if parameters.had_clean_shutdown:  # all three were written at the log end, and the snapshot's is a file name
-        end_offset = max(snapshot_offsets, default=0)
-        if end_offset <= max(state.segments.base_offsets(), default=0):  # a roll may have written this snapshot
+        end_offset = max(filter_snapshot_offsets(files), default=0)
+        base_offsets = [file.base_offset for file in files if file.extension == LOG_SUFFIX and not file.suffix]
+        if end_offset <= max(base_offsets, default=0):  # a roll may have written this snapshot
             end_offset = max(end_offset, min(recovery_point, high_watermark))
         likely_offset = end_offset or max(recovery_point, high_watermark)
-        return FlushEvidence(True, likely_offset, end_offset, likely_offset, damaged_segments)
-    likely_offset = max(recovery_point, high_watermark)
+        return FlushEvidence(
+            True, likely_offset, end_offset, likely_offset, likely_offset, damaged_segments, parameters.cleaner_offset
+        )
+    recorded_offset = 0 if flushed is None else flushed.offset  # has a checksum
+    likely_offset = max(recovery_point, high_watermark, recorded_offset)
     # The high watermark is checkpointed more often, and does not pass records that must be flushed.
     is_watermark_flushed = config.flush_on_append or config.flush_messages == 1 or parameters.is_recovery_point_lost
-    flushed_offset = likely_offset if is_watermark_flushed else recovery_point
+    flushed_offset = likely_offset if is_watermark_flushed else max(recovery_point, recorded_offset)
     return FlushEvidence(
         False,
         flushed_offset,
-        min(recovery_point, high_watermark),
+        max(min(recovery_point, high_watermark), recorded_offset),
         likely_offset,
+        recovery_point if flushed is None else recorded_offset,  # a truncation would have created the file
         damaged_segments,
         parameters.cleaner_offset,
     )
@@ -520,7 +551,7 @@ def _remove_empty_segment_after_gap(state: LogState) -> None:
 # --- passes 6 to 8 ---
 
 
-def _ensure_active_segment(state: LogState, parameters: LoadParameters, evidence: FlushEvidence) -> int:
+def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
     """Make sure there is an active segment; return the log end offset."""
     log_start_offset = parameters.log_start_offset
     if len(state.segments):
@@ -546,9 +577,6 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters, evidence
             log_start_offset,
         )
         quarantine_segments_after(state, -1)  # the checkpoint may be what is wrong
-    elif evidence.min_end_offset > log_start_offset:
-        logger.error("all segments are missing path=%s log_end_offset=%d", state.path, evidence.min_end_offset)
-        log_start_offset = evidence.min_end_offset
     truncate_fully(state, log_start_offset)
     return log_start_offset
 

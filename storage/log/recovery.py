@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from struct import Struct
 from typing import NamedTuple
 
 from odradek.config.views import LONG_MAX
@@ -27,9 +28,9 @@ from odradek.storage.segment.damage import (
     is_torn_write,
     iter_segment,
 )
-from odradek.storage.segment.indexes import TIME_ENTRY
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.log_file import BatchCallback, BatchView
-from odradek.storage.segment.names import LOG_SUFFIX, TIME_INDEX_SUFFIX
+from odradek.storage.segment.names import INDEX_SUFFIX, LOG_SUFFIX, TIME_INDEX_SUFFIX
 from odradek.storage.segment.quarantine import mark_damaged, move_to_quarantine, quarantine
 from odradek.storage.segment.recovery import recover_segment
 from odradek.storage.segment.scan import SegmentScanResult
@@ -40,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 
 class FlushEvidence(NamedTuple):
-    """Bounds on a log's flushed and end offsets, derived from its checkpoints and snapshots."""
+    """Bounds on a log's flushed and end offsets, derived from its checkpoints, snapshots and `flushed-offset`."""
 
     had_clean_shutdown: bool
     flushed_offset: int
@@ -49,9 +50,11 @@ class FlushEvidence(NamedTuple):
     """The log had been flushed up to here even if its files now end earlier. Needs stronger evidence."""
     likely_end_offset: int
     """The highest log end offset that was recorded."""
+    batch_end_offset: int
+    """A recorded offset that no truncation has made stale, so it cannot be inside a gap between two batches."""
     damaged_segments: Collection[int]
     """Base offsets of the segments in which damage was kept before."""
-    cleaner_offset: int = 0
+    cleaner_offset: int
     """The cleaner has written and flushed the segments that start below this offset."""
 
 
@@ -91,24 +94,23 @@ class SegmentRecovery:
             segment.base_offset,
             self._end_offset,
             max_epoch=state.epochs.latest_epoch if is_epoch_known else MAX_EPOCH,
-            likely_end_offset=evidence.likely_end_offset if self._end_offset is None else -1,
+            likely_end_offset=evidence.batch_end_offset if self._end_offset is None else -1,
         )
-        indexed_timestamp = self._read_indexed_timestamp()  # before the index is rebuilt
+        offset_entry = self._read_last_entry(INDEX_SUFFIX, OFFSET_ENTRY)  # before the indexes are rebuilt
+        time_entry = self._read_last_entry(TIME_INDEX_SUFFIX, TIME_ENTRY)
         result = recover_segment(
             segment, on_batch, progress, latest_epoch=latest_epoch, items=items, on_damage=self._on_damage
         )
         next_offset = max([result.next_offset, *[damage.end_offset or 0 for damage in self._kept]])
-        expects_no_gap = segment.base_offset in evidence.damaged_segments or self._may_have_lost_marker()
-        if expects_no_gap and state.config.is_compact:
-            # The cleaner flushes a segment with its indexes, so they match unless a crash caused the gap.
-            expects_no_gap = indexed_timestamp not in (None, segment.largest_timestamp) or has_abort_in(
-                segment.txn_index.read_bytes(), next_offset, self._end_offset or 0
-            )
         if segment is state.segments.active and next_offset < evidence.min_end_offset:
             self._keep(DamagedRange(segment.size, 0, next_offset, evidence.likely_end_offset, MISSING_BATCHES))
             next_offset = evidence.likely_end_offset
-        elif self._end_offset is not None and next_offset < self._end_offset and expects_no_gap:
-            self._keep(DamagedRange(segment.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
+        elif segment is not state.segments.active and next_offset < (self._end_offset or 0):
+            self._on_gap(
+                DamagedRange(segment.size, 0, next_offset, self._end_offset, MISSING_BATCHES),
+                has_matching_indexes=(offset_entry is None or offset_entry[1] < segment.size)
+                and (time_entry is None or time_entry[0] == segment.largest_timestamp),
+            )
         if self._kept:
             segment.log.open().sync()  # the next startup regards all of a damaged segment as flushed
         record_damage(state, segment, self._kept)
@@ -117,27 +119,44 @@ class SegmentRecovery:
         segment.is_trusted = True
         return result._replace(next_offset=next_offset)
 
-    def _read_indexed_timestamp(self) -> int | None:
-        """Return the last timestamp in a compacted topic's time index, or None if it says nothing about a crash."""
-        state, segment = self._state, self._segment
-        is_flushed = self._is_flushed or segment.base_offset < self._evidence.cleaner_offset
-        if is_flushed or self._end_offset is None or not state.config.is_compact:
+    def _read_last_entry(self, suffix: str, entry: Struct) -> tuple[int, ...] | None:
+        """Return the last entry of a sealed segment's index, -1s if it is empty, or None if it is no evidence."""
+        if self._end_offset is None or self._segment.base_offset < self._evidence.cleaner_offset:
             return None
         try:
-            entry = state.fs.read_file(segment.log.path.removesuffix(LOG_SUFFIX) + TIME_INDEX_SUFFIX)[
-                -TIME_ENTRY.size :
-            ]
+            data = self._state.fs.read_file(self._segment.log.path.removesuffix(LOG_SUFFIX) + suffix)
         except FileNotFoundError:
             return None
-        return int(TIME_ENTRY.unpack(entry)[0]) if len(entry) == TIME_ENTRY.size else -1
+        return entry.unpack(data[-entry.size :]) if len(data) >= entry.size else (-1, -1)
+
+    def _on_gap(self, gap: DamagedRange, *, has_matching_indexes: bool) -> None:
+        """Handle offsets that are missing before the next segment. Compaction and replication also leave such gaps."""
+        state, segment, end_offset = self._state, self._segment, gap.end_offset or 0
+        is_marked = segment.base_offset in self._evidence.damaged_segments
+        is_flushed = self._is_flushed or gap.first_offset < self._evidence.flushed_offset
+        rolled_offsets = [offset for offset in state.roll_markers if segment.base_offset < offset <= end_offset]
+        is_cut = max(rolled_offsets, default=0) > gap.first_offset
+        if rolled_offsets and not is_cut and not is_marked:
+            return
+        may_have_lost_marker = self._may_have_lost_marker()
+        if is_cut and may_have_lost_marker and not is_flushed:
+            # Flushes are in offset order, so the later segments are unflushed too, as they are after a torn write.
+            logger.warning("truncating log after lost writes path=%s %s", segment.log.path, gap.describe())
+            quarantine_segments_after(state, segment.base_offset)
+            return
+        # The cleaner flushes a segment with its indexes, so they match unless batches were lost.
+        is_indexed = not has_matching_indexes or has_abort_in(
+            segment.txn_index.read_bytes(), gap.first_offset, end_offset
+        )
+        is_lost = (is_cut or is_indexed) if may_have_lost_marker else (is_flushed and is_indexed)
+        if is_lost or (is_marked and not state.config.is_compact):
+            self._keep(gap)
 
     def _may_have_lost_marker(self) -> bool:
         """A crash can lose a rolled segment's last batches but keep later ones, whose commit would expose an abort."""
         state = self._state
-        return (
-            not self._is_flushed
-            and any(entry.has_ongoing_transaction for entry in state.producers.producers.values())
-            and any(segment.size for segment in state.segments.from_offset(self._segment.base_offset)[1:])
+        return any(entry.has_ongoing_transaction for entry in state.producers.producers.values()) and any(
+            segment.size for segment in state.segments.from_offset(self._segment.base_offset)[1:]
         )
 
     def _on_damage(self, damage: DamagedRange) -> bool:

@@ -9,10 +9,11 @@ released.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from odradek.config.views import LONG_MAX, LogConfig
+from odradek.storage.checkpoints.flush_state import remove_roll_markers
 from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
@@ -49,7 +50,9 @@ class LogState(LocalLog):
         "pending_deletion_offsets",
         "producers",
         "recopy_from_offset",
+        "recorded_flush_offset",
         "rng",
+        "roll_markers",
         "saved_delivery_watermark",
         "topic_id",
         "unsynced_files",
@@ -84,6 +87,9 @@ class LogState(LocalLog):
         self.is_topic_id_unsynced = False  # the next flush must fsync partition.metadata
         self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
         self.unsynced_index_offset = LONG_MAX  # flushes have skipped the index entries from this offset on
+        # See odradek.storage.checkpoints.flush_state.
+        self.recorded_flush_offset = 0
+        self.roll_markers: tuple[int, ...] = ()
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
@@ -127,6 +133,16 @@ class LogState(LocalLog):
         if self.open_files is not None:
             segment.track_open_files(self.open_files)
         return segment
+
+    def forget_roll_markers(self, end_offsets: Collection[int]) -> None:
+        """Drop the roll markers whose files have been removed."""
+        self.roll_markers = tuple([offset for offset in self.roll_markers if offset not in end_offsets])
+
+    def remove_roll_markers_after(self, offset: int) -> None:
+        """Remove the roll markers above `offset`, whose segments are gone or active again. May raise OSError."""
+        stale = [end_offset for end_offset in self.roll_markers if end_offset > offset]
+        remove_roll_markers(self.fs, self.path, stale)
+        self.forget_roll_markers(stale)
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
         """Register the existing segments, and any created later, with the broker-wide open segment limit."""

@@ -5,7 +5,8 @@ is, make the cleaned segments part of the log:
 
 1. stage (any thread): rename `.cleaned` to `.swap`, highest base offset first. After a crash during this step, the
    lowest base offset still has a `.cleaned` file, so recovery removes the group's new files and keeps the sources.
-   After a crash in any later step, recovery deletes the sources and completes the renames.
+   After a crash in any later step, recovery deletes the sources and completes the renames. Sources
+   that still have a roll marker are first flushed and lose it, or recovery would take the cleaner's gaps for a crash.
 2. switch (event loop thread): replace the sources with the `.swap` segments in memory.
 3. mark_sources_deleted (any thread): rename the source files to `.deleted`, along with producer snapshots that no
    longer match a segment's base offset.
@@ -27,9 +28,10 @@ from __future__ import annotations
 
 import logging
 import os.path
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import NamedTuple
 
+from odradek.storage.checkpoints.flush_state import remove_roll_markers
 from odradek.storage.compaction.task import CleanedGroup
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
@@ -65,8 +67,10 @@ class SegmentSwap:
         "_group",
         "_has_missing_files",
         "_new_segments",
+        "_roll_markers",
         "_state",
         "_truncation_count",
+        "_unflushed_paths",
     )
 
     def __init__(self, state: LogState, group: CleanedGroup, truncation_count: int) -> None:
@@ -77,6 +81,13 @@ class SegmentSwap:
         self._has_missing_files = False  # set by stage
         self._deletion: SegmentDeletion | None = None  # set by switch
         self._new_segments: list[LogSegment] = []  # set by switch
+        self._roll_markers: list[int] = []
+        self._unflushed_paths: list[str] = []
+        for segment in (state.roll_markers and self._find_sources()) or ():
+            end_offset = state.segment_end_offset(segment)
+            if markers := [offset for offset in state.roll_markers if segment.base_offset < offset <= end_offset]:
+                self._roll_markers += markers
+                self._unflushed_paths += segment.file_paths()
 
     def is_valid(self) -> bool:
         """Return whether the source segments are still in the log. Call on the event loop thread."""
@@ -105,6 +116,10 @@ class SegmentSwap:
             StorageFailure: A rename failed.
         """
         try:
+            for path in self._unflushed_paths:
+                with suppress(FileNotFoundError), closing(self._state.fs.open(path)) as file:
+                    file.sync()
+            remove_roll_markers(self._state.fs, self._directory, self._roll_markers)
             for segment in reversed(self._group.segments):
                 for extension in SEGMENT_SUFFIXES:
                     if extension is not SEGMENT_SUFFIXES[-1] or segment.txn_index_bytes:
@@ -125,6 +140,7 @@ class SegmentSwap:
         if sources is None or self._has_missing_files:
             return False
         state = self._state
+        state.forget_roll_markers(self._roll_markers)
         base_offsets = {segment.base_offset for segment in self._group.segments}
         self._deletion = detach_segments(state, sources, retained_snapshots=base_offsets)
         for cleaned in self._group.segments:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import logging
 
+from odradek.storage.checkpoints.flush_state import FlushedOffset, write_flushed_offset
+from odradek.storage.log.append import roll
 from odradek.storage.log.direct_writes import LogDirectWriter
 from odradek.storage.log.producer_replay import rebuild_producer_state
 from odradek.storage.log.state import LogState
@@ -34,10 +36,13 @@ def truncate_to(state: LogState, offset: int) -> bool:
     # above the log end offset if a later step fails.
     state.truncate_delivery_state(offset)
     LogDirectWriter(state).drain()
+    # Before any batch is removed, or recovery would report it as lost.
+    _record_truncation(state, min(offsets.recovery_point, state.segments.from_offset(offset)[0].base_offset))
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]
     for segment in reversed(later_segments):
         state.segments.remove(segment)
         segment.unlink()
+    state.remove_roll_markers_after(state.segments.active.base_offset)
     if later_segments:
         state.fs.sync_dir(state.path)
     last_segment = state.segments.active
@@ -57,12 +62,22 @@ def truncate_to(state: LogState, offset: int) -> bool:
     producers.restore_unreplicated_transactions(unreplicated_txns, end_offset=offset)
     producers.on_high_watermark_updated(offsets.high_watermark)
     offsets.update_last_stable_offset(state.producers.first_unstable_offset)
+    if (end_offset := last_segment.next_offset()) < offset:
+        # A file name must record the log end offset, or recovery would take the gap for lost batches.
+        roll(state, offset, end_offset=end_offset)
+        state.fs.sync_dir(state.path)
+    _record_truncation(state, offsets.recovery_point)
     state.is_dir_dirty = True
     state.stats.truncations += 1
     state.truncation_count += 1
     state.on_truncated(offset)
     logger.info("truncated topic=%s partition=%d offset=%d dir=%s", *state.tp, offset, state.path)
     return True
+
+
+def _record_truncation(state: LogState, flushed_offset: int) -> None:
+    write_flushed_offset(state.fs, state.path, FlushedOffset(flushed_offset, is_truncated=True))
+    state.recorded_flush_offset = flushed_offset
 
 
 def advance_log_start(state: LogState, offset: int) -> bool:
@@ -84,6 +99,9 @@ def truncate_fully(state: LogState, offset: int, log_start_offset: int | None = 
     """Replace all data with one empty segment at `offset`. Blocks on disk I/O and may raise OSError."""
     assert not state.pending_deletion_offsets, "a pending deletion would rename the new segment's files"
     is_new_log = not len(state.segments) and state.is_parent_dir_dirty  # the first flush fsyncs a new directory
+    if len(state.segments):
+        _record_truncation(state, 0)
+    state.remove_roll_markers_after(-1)
     for segment in state.segments:
         segment.unlink()
     segment = state.new_segment(offset)

@@ -29,6 +29,7 @@ from tests.support.damage import (
     end_offset,
     locate_batches,
     log_batches,
+    offsets_of,
     read_image,
     repair,
     reported_offsets,
@@ -63,6 +64,35 @@ def test_dry_run_lists_the_changes_and_a_second_repair_makes_none(damaged: Image
     repaired = read_image(root)
     assert repair(root, "--execute") == (0, [])
     assert read_image(root) == repaired
+
+
+@pytest.mark.parametrize("shutdown", ["clean", "unclean"])
+def test_log_without_segments_is_offline_until_repaired(
+    images: dict[str, Image], shutdown: str, tmp_path: Path
+) -> None:
+    image, end = images[shutdown], end_offset(log_batches(images[shutdown], EVENTS))
+    broker = BrokerProcess(tmp_path, PROPERTIES)
+    root = write_image(broker.data_directory, {name: image[name] for name in image if f"{EVENTS}/0" not in name})
+    with closing(broker):
+        for _ in range(2):
+            broker.start()
+            assert "log is damaged and stays offline" in broker.log_text()
+            broker.stop()
+            assert not list(root.glob(f"{EVENTS}/*.log"))
+        status, changes = repair(root, "--execute")
+        assert (status, reported_offsets(changes, "lost", EVENTS)) == (0, set(range(LOG_START_OFFSET, end)))
+        cli.run("verify", "--jobs", "1", str(root))
+        broker.start()
+        with connect(broker) as client:
+            assert client.append("events", batches.build([batches.Record(b"new")])) == end
+
+
+def test_repair_keeps_the_offsets_flushed_after_the_last_checkpoint(images: dict[str, Image], tmp_path: Path) -> None:
+    image = {name: content for name, content in images["unclean"].items() if "-offset-checkpoint" not in name}
+    name, position, batch = locate_batches(image, EVENTS)[-1]
+    root = write_image(tmp_path / "data", Damage(name, position, len(image[name]), b"").apply(image))
+    status, changes = repair(root, "--execute")
+    assert (status, reported_offsets(changes, "lost", EVENTS)) == (0, set(offsets_of(batch)))
 
 
 def test_wrong_epoch_checkpoint_changes_no_batch(images: dict[str, Image], tmp_path: Path) -> None:

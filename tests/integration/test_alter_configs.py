@@ -136,7 +136,8 @@ def test_zero_segment_delete_delay(broker_factory, is_reference: bool) -> None:
             client.append("aged", batches.build([Record(b"v", timestamp=START + number * 10)]))
         eventually(lambda: client.start_offset("aged") == 20, what="all records to expire")
         eventually(
-            lambda: len(os.listdir(partition_dir(broker, "aged"))) < 7, what="the expired segment files to be removed"
+            lambda: len(list(partition_dir(broker, "aged").glob("0*"))) < 5,
+            what="the expired segment files to be removed",
         )
         assert not list(partition_dir(broker, "aged").glob("*.deleted"))
 

@@ -178,12 +178,10 @@ def generate_damage(image: Image, rng: random.Random) -> Iterator[Damage]:
         for name, start, batch in targets:
             payload_size, end = len(batch.raw) - batches.HEADER_SIZE, start + len(batch.raw)
             yield from flip(name, start, (*BATCH_FIELD_SIZES, 9, payload_size - 9))
-            # After a crash, nothing records where the metadata log ended.
-            if log != METADATA or ".kafka_cleanshutdown" in image:
-                yield Damage(name, start, end, rng.randbytes(end - start))
-                end = min(end + 30, len(image[name]))
-                yield Damage(name, start, end, bytes(end - start))
-                yield Damage(name, start + rng.choice((0, 30)), len(image[name]), b"")
+            yield Damage(name, start, end, rng.randbytes(end - start))
+            end = min(end + 30, len(image[name]))
+            yield Damage(name, start, end, bytes(end - start))
+            yield Damage(name, start + rng.choice((0, 30)), len(image[name]), b"")
     for suffix, sizes in ENTRY_FIELD_SIZES.items():
         names = [name for name in image if name.startswith(EVENTS) and name.endswith(suffix)]
         yield from flip(rng.choice([name for name in names if len(image[name]) >= sum(sizes)]), 0, sizes)
@@ -197,6 +195,8 @@ def generate_damage(image: Image, rng: random.Random) -> Iterator[Damage]:
         if is_text and not name.startswith(LOGS[1:3]):
             for field in re.finditer(rb"[\w.-]+", content):
                 yield from flip(name, field.start(), [len(field[0])])
+        elif name.endswith("flushed-offset"):
+            yield from flip(name, 0, (8, 1, 4))
 
 
 # --- the oracle

@@ -28,6 +28,7 @@ from odradek.protocol.records.record import iter_records
 from odradek.protocol.stored.cluster import NoOpRecord
 from odradek.protocol.stored.framing import encode_metadata_record
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_leader_epochs
+from odradek.storage.checkpoints.flush_state import parse_roll_markers
 from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
@@ -85,6 +86,7 @@ class LogRepair:
         self._high_watermark = high_watermark
         self._cleaner_offset = cleaner_offset
         self._marked_segments = list_marked_segments(fs, context.directory)
+        self._roll_markers = parse_roll_markers(entry.name for entry in fs.list_dir(context.directory))
         self.segments = list_files(fs, context.directory, names.LOG_SUFFIX)
         self.changes: list[Change] = []
         self.end_offset = 0
@@ -102,12 +104,20 @@ class LogRepair:
     def plan(self, on_progress: Callable[[int], None]) -> None:
         """Read the whole log and fill in the attributes. May raise OSError or RepairError."""
         base_offsets = list(self.segments)
+        if not base_offsets:
+            start_offset = self.context.log_start_offset
+            self.end_offset = max(start_offset, self._high_watermark, *self._recorded_end_offsets)
+            if offsets := range(start_offset, self.end_offset):
+                self.changes.append(Change("lost", self._new_segment_path(), "all segments are missing", None, offsets))
         for base_offset, next_base_offset in zip(base_offsets, [*base_offsets[1:], None], strict=False):
             path = self.segments[base_offset]
             self._log = LogFile(self._fs, path, self._fs.file_size(path))
             with closing(self._log):
                 self._plan_segment(base_offset, next_base_offset, on_progress)
         self.changes.append(Change("rebuilt", self.context.directory, "indexes, producer snapshots and leader epochs"))
+
+    def _new_segment_path(self) -> str:
+        return os.path.join(self.context.directory, names.segment_file_name(self.end_offset, names.LOG_SUFFIX))
 
     def _plan_segment(self, base_offset: int, next_base_offset: int | None, on_progress: Callable[[int], None]) -> None:
         log = self._log
@@ -135,6 +145,7 @@ class LogRepair:
             next_base_offset is None
             or (base_offset in self._marked_segments and base_offset >= self._cleaner_offset)
             or any(self.end_offset <= txn.last_offset < end_offset for txn in self._indexed_aborts)
+            or any(self.end_offset < offset <= end_offset for offset in self._roll_markers)
         )
         self._close_gap(log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_loss=is_loss)
         if next_base_offset is None:
@@ -320,6 +331,8 @@ class LogRepair:
     def apply(self) -> None:
         """Write the repaired log durably. After a crash, a new plan completes the work. May raise StorageError."""
         fs, directory = self._fs, self.context.directory
+        if not self.segments:  # the name of an empty segment preserves the log end offset
+            fs.write_file(self._new_segment_path(), b"")
         # 1. Replace the segments, last first: an abort can depend on earlier damage, which a new plan must still find.
         for path in reversed(self._edits):
             self._replace_segment(path)

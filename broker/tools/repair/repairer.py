@@ -138,12 +138,13 @@ class LogDirRepairer:
         if "partition-metadata" in kinds:
             kinds.remove("partition-metadata")
             self._plan_topic_id(context)
-        recorded = [context.recovery_point]
+        recorded = [max(context.recovery_point, context.flushed_offset)]
         high_watermark = log_dir.checkpoints[names.HIGH_WATERMARK_CHECKPOINT].get(context.tp, 0)
         if context.had_clean_shutdown:
             recorded.append(high_watermark)
             recorded.append(max(list_files(fs, context.directory, names.SNAPSHOT_SUFFIX), default=0))
         is_damaged = result.is_corrupt or context.recovery_point > result.end_offset
+        is_damaged = is_damaged or (not result.segment_count and high_watermark > context.log_start_offset)
         if not (kinds or is_interrupted or is_damaged or list_marked_segments(fs, context.directory)):
             return result.end_offset
         if any(entry.name.endswith(names.SWAP_SUFFIX) for entry in fs.list_dir(context.directory)):
@@ -155,7 +156,7 @@ class LogDirRepairer:
             high_watermark=high_watermark,
             cleaner_offset=log_dir.checkpoints[names.CLEANER_CHECKPOINT].get(context.tp, 0),
         )
-        if not log.segments:
+        if not log.segments and context.content_type is LogContentType.METADATA:
             name = names.segment_file_name(max(recorded), names.LOG_SUFFIX)
             raise RepairError(f"all segments are missing; restore them, or create an empty file {name}")
         log.plan(on_progress)

@@ -45,6 +45,8 @@ class LogCheckContext(NamedTuple):
     """Whether gaps between offsets are expected, because the log may have been compacted."""
     topic_id: bytes | None = None
     """Topic id from the cluster metadata, or None if unknown."""
+    flushed_offset: int = 0
+    """After an unclean shutdown, the batches below this are durable too, but possibly not their index entries."""
 
     @property
     def content_type(self) -> LogContentType:
@@ -53,7 +55,7 @@ class LogCheckContext(NamedTuple):
 
     def is_recoverable(self, offset: int) -> bool:
         """Return whether corruption at an offset is explained by a crash and repaired by recovery."""
-        return not self.had_clean_shutdown and offset >= self.recovery_point
+        return not self.had_clean_shutdown and offset >= max(self.recovery_point, self.flushed_offset)
 
     def will_repair_indexes(self, next_base_offset: int | None) -> bool:
         """Return whether log recovery at the next startup repairs a segment's indexes.

@@ -372,6 +372,9 @@ class LogChecker:
         if not state.is_corrupt:
             producer_checker.finish(state.next_offset)
             state.epoch_checker.finish(state.next_offset)
+            if state.next_offset < context.flushed_offset:
+                description = f"flushed up to offset {context.flushed_offset}, but the log ends at {state.next_offset}"
+                findings.add_error("segment-gap", context.directory, description)
         self._report_gaps(state)
         self.metadata_records = state.metadata_records
         return LogCheckResult(

@@ -14,6 +14,7 @@ import multiprocessing
 import os.path
 import signal
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
 from typing import NamedTuple
@@ -31,6 +32,7 @@ from odradek.broker.tools.offline.verify.directory import (
 from odradek.broker.tools.offline.verify.findings import Finding, FindingCollector
 from odradek.broker.tools.offline.verify.log import LogChecker
 from odradek.broker.tools.offline.verify.metadata import MetadataDirChecker, ReplayedMetadata
+from odradek.storage.checkpoints.flush_state import read_flushed_offset
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.segment.names import CLEANER_CHECKPOINT, CLUSTER_METADATA_TOPIC, LOG_SUFFIX, parse_partition_dir
 from odradek.storage.types import TopicPartition
@@ -279,7 +281,8 @@ class LogDirVerifier:
         is_selected = self._is_selected(log)
         findings = self._findings if is_selected else FindingCollector()
         # The recovery point is left at 0, because after an unclean shutdown the whole metadata log is recovered.
-        context = LogCheckContext(log.tp, log.path, directory.had_clean_shutdown)
+        flushed_offset = self._read_flushed_offset(directory, log)
+        context = LogCheckContext(log.tp, log.path, directory.had_clean_shutdown, flushed_offset=flushed_offset)
         checker = LogChecker(self._fs, context, findings, on_progress if is_selected else lambda count: None)
         result = checker.run()
         try:
@@ -316,7 +319,15 @@ class LogDirVerifier:
             directory.log_start_offset(log.tp),
             may_have_gaps,
             topic_id,
+            self._read_flushed_offset(directory, log),
         )
+
+    def _read_flushed_offset(self, directory: LogDirContents, log: DiscoveredLog) -> int:
+        flushed = None
+        if not directory.had_clean_shutdown and not log.dir_suffix:
+            with suppress(OSError):  # the check of the log reports an unreadable directory
+                flushed = read_flushed_offset(self._fs, log.path)
+        return 0 if flushed is None else flushed.offset
 
     def _build_standalone_context(self, path: str) -> LogCheckContext:
         """Build the context for a partition directory that was passed without its log directory.

@@ -43,9 +43,12 @@ async def test_corruption_before_valid_batches_is_reported(log_path: Path, posit
 
 
 @pytest.mark.parametrize("tail", [b"", b"\0" * 500])
-async def test_torn_tail_is_tolerated(log_path: Path, tail: bytes) -> None:
+async def test_torn_tail_is_tolerated_unless_it_was_flushed(log_path: Path, tail: bytes) -> None:
     data = segment(log_path).read_bytes()
     segment(log_path).write_bytes(data[:-10] + tail)
+    with pytest.raises(CorruptMetadata, match="lost the committed offsets"):
+        verify_and_check_has_records(FS, str(log_path))
+    (log_path / "flushed-offset").unlink()
     verify_and_check_has_records(FS, str(log_path))
 
 
@@ -65,6 +68,9 @@ async def test_torn_tail_is_rejected_after_a_clean_shutdown(log_path: Path) -> N
 
 async def test_empty_log_is_rejected_when_partition_logs_exist(log_path: Path) -> None:
     segment(log_path).write_bytes(b"")
+    with pytest.raises(CorruptMetadata, match="holds no records"):
+        verify_and_check_has_records(FS, str(log_path))
+    (log_path / "flushed-offset").unlink()
     assert not verify_and_check_has_records(FS, str(log_path))
     with pytest.raises(CorruptMetadata, match="holds no records"):
         check_log_not_lost(FS, str(log_path), has_partition_logs=True)

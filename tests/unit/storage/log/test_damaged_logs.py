@@ -12,6 +12,7 @@ from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.stats import StorageStats
+from odradek.storage.types import AppendOrigin
 from tests.support.corruption import batch_positions, flip_bits
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import (
@@ -116,6 +117,75 @@ def test_last_batch_flushed_for_a_producer_is_kept_before_any_checkpoint(open_lo
 def test_high_watermark_stands_in_for_the_recovery_point(open_log, original, file, evidence):
     overwrite(file(10), 4 * SIZE, bytes(SIZE))
     assert_only_lost(open_log(high_watermark=25, **evidence, **CONFIG), 14)
+
+
+@pytest.mark.parametrize("offset", [14, 23])
+@pytest.mark.parametrize("tail", [b"", b"\0\0\0\0\0\0\0\x17", bytes(2 * SIZE)], ids=len)
+@pytest.mark.parametrize("config", [CONFIG, CONFIG | COMPACT], ids=["delete", "compact"])
+def test_data_flushed_after_the_last_checkpoint_keeps_its_offsets(open_log, file, offset, tail, config):
+    log = open_log(**config)
+    for timestamp in range(NOW, NOW + 25):
+        append(log, timestamp=timestamp)
+        plan = log.durability.plan_flush(may_skip_indexes=True)
+        plan.run()
+        log.durability.on_flush_completed(plan)
+    log.close_without_flush()
+    path = file(offset // 10 * 10)
+    path.write_bytes(path.read_bytes()[: offset % 10 * SIZE] + tail)
+    assert_only_lost(open_log(**config), *range(offset, 20 if offset < 20 else 25))
+
+
+@pytest.mark.parametrize("position", [6, 7, 8, 12])
+def test_damaged_flushed_offset_is_ignored(open_log, position):
+    log = open_log()
+    append(log)
+    log.flush()
+    log.close_without_flush()
+    flip_bits(Path(log.path, "flushed-offset"), position, 2)
+    log = open_log()
+    assert (log.log_end_offset, log.damaged_ranges()) == (1, [])
+
+
+@any_shutdown
+@pytest.mark.parametrize("checkpoints", [FLUSHED, {"high_watermark": 25}])
+def test_log_without_any_segment_stays_offline(open_log, file, clean, checkpoints):
+    log = open_log(topic_id=bytes(range(16)), **CONFIG)
+    fill(log, range(NOW, NOW + 25))
+    log.close()
+    for base_offset in (0, 10, 20):
+        file(base_offset).unlink()
+    files = sorted(file(0).parent.iterdir())
+    with pytest.raises(CorruptRecord):
+        open_log(clean=clean, **checkpoints, **CONFIG)
+    assert sorted(file(0).parent.iterdir()) == files
+
+
+@pytest.mark.parametrize("checkpoint", [2, 4])
+@pytest.mark.parametrize("appends", [False, True])
+def test_gap_left_by_a_truncation_is_no_damage(open_log, checkpoint, appends):
+    log = open_log()
+    append(log)
+    append(log, 3)
+    log.flush()
+    log.truncate_to(2)
+    if appends:
+        append(log)
+    content = read_all(log)
+    log.close_without_flush()
+    log = open_log(recovery_point=checkpoint, high_watermark=checkpoint)
+    log.advance_high_watermark(log.log_end_offset)
+    assert (read_all(log), saved(log), log.damaged_ranges(), log.log_end_offset) == (content, b"", [], 2 + appends)
+
+
+def test_stale_checkpoint_does_not_move_a_replicated_batch(open_log):
+    log = open_log()
+    fill(log, [NOW, NOW])
+    log.truncate_to(1)
+    log.append(batch(base_offset=4), leader_epoch=0, origin=AppendOrigin.REPLICATION)
+    log.close_without_flush()
+    log = open_log(high_watermark=2)
+    log.advance_high_watermark(log.log_end_offset)
+    assert read_base_offsets(log) == [0, 4]
 
 
 def test_unflushed_data_after_a_lost_write_is_saved_before_it_is_truncated(open_log, original, file, fs, tmp_path):
@@ -332,6 +402,12 @@ def test_read_committed_checks_only_the_segments_that_it_needs(open_log, origina
     assert len(list(log.plan_checks(lambda segment: segment.is_checked))) == had_transactions
 
 
+def remove_roll_markers(log):
+    """Leave the directory as Kafka would."""
+    for path in list(Path(log.path).glob("*.unflushed")):
+        path.unlink()
+
+
 def test_abort_marker_lost_in_a_crash_between_segments_exposes_nothing(open_log, file):
     log = open_log()
     for sequence, is_abort in enumerate((True, False)):
@@ -339,6 +415,7 @@ def test_abort_marker_lost_in_a_crash_between_segments_exposes_nothing(open_log,
         append_marker(log, 8, is_abort=is_abort)
         log.roll()
     log.close_without_flush()
+    remove_roll_markers(log)
     file(0).write_bytes(file(0).read_bytes()[:-78])
     log = open_log()
     assert [aborted_at(log, offset) for offset in (0, 2)] == [[(8, 0)], []]
@@ -396,6 +473,7 @@ def test_abort_marker_lost_between_segments_of_a_compacted_topic(open_log, file,
         append_marker(log, 8, is_abort=is_abort)
         log.roll()
     log.close_without_flush()
+    remove_roll_markers(log)
     file(0).write_bytes(file(0).read_bytes()[:-78])
     for suffix in emptied:
         file(0, suffix).write_bytes(b"")
@@ -406,6 +484,66 @@ def test_abort_marker_lost_between_segments_of_a_compacted_topic(open_log, file,
     log = open_log(clean=True, high_watermark=6, **COMPACT)
     compact(log, fs, clock)
     assert [header.base_offset for header in batch_headers(read_all(log)) if header.record_count] == [2, 3, 5]
+
+
+def write_across_segments(log):
+    """Write an aborted transaction (offsets 0-2) whose marker is in the second segment, and a committed one (3-4)."""
+    for sequence in range(3):
+        append(log, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+        if sequence:
+            append_marker(log, 8, is_abort=sequence == 1)
+        log.roll()
+
+
+@pytest.mark.parametrize("config", [{}, COMPACT], ids=["delete", "compact"])
+@pytest.mark.parametrize("emptied", ["log", "*"])
+def test_power_failure_between_segments_exposes_nothing_and_needs_no_repair(
+    open_log, file, fs, clock, rng, tmp_path, config, emptied
+):
+    log = open_log(**config)
+    write_across_segments(log)
+    log.close_without_flush()
+    later = file(3).read_bytes()
+    for path in file(1).parent.glob(file(1, emptied).name):
+        path.write_bytes(b"")
+    for _ in range(2):
+        log = open_log(high_watermark=5, **config)
+        assert (log.log_end_offset, log.last_stable_offset, log.damaged_ranges(), saved(log)) == (1, 0, [], later)
+        log.close_without_flush()
+    log = open_log(**config)
+    append_marker(log, 8, is_abort=True)
+    log.roll()
+    copier = LogCopier(log, PartitionLog.open(fs, clock, rng, str(tmp_path / "future"), TP, LogConfig()))
+    while not copier.is_caught_up:
+        step = copier.plan(1 << 20)
+        while step.run_chunk():
+            pass
+        copier.on_step_completed(step)
+    assert copier.future_log.transactions.collect_aborted(0, 2) == [(8, 0)]
+    compact(log, fs, clock)
+    assert not list(Path(log.path).glob("*.unflushed"))
+
+
+def test_flushed_segment_without_its_marker_is_damage(open_log, file):
+    log = open_log()
+    write_across_segments(log)
+    log.flush()
+    log.close_without_flush()
+    assert not list(Path(log.path).glob("*.unflushed"))
+    file(1).write_bytes(file(1).read_bytes()[:-78])
+    log = open_log(high_watermark=5)
+    assert ([aborted_at(log, offset) for offset in (0, 3)], len(log.damaged_ranges())) == ([[(8, 0)], []], 1)
+
+
+def test_replicated_gap_in_a_transaction_is_no_damage(open_log):
+    log = open_log(segment_bytes=SIZE)
+    append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
+    log.append(batch(base_offset=4), leader_epoch=0, origin=AppendOrigin.REPLICATION)
+    for _ in range(2):
+        log.close_without_flush()
+        log = open_log(high_watermark=5)
+        assert (read_base_offsets(log), log.last_stable_offset, log.damaged_ranges()) == ([0, 4], 0, [])
+        log.flush()
 
 
 @pytest.mark.parametrize("lost_files", ["none", "*.snapshot", "*index"])

@@ -54,7 +54,7 @@ def test_retry_after_each_failed_open_gives_the_same_files(fs, clock, rng, tmp_p
                 step()
         was_exhausted, fs.remaining = fs.remaining <= 0, -1
         log.close()
-        return was_exhausted, {file.name: file.read_bytes() for file in path.iterdir()}
+        return was_exhausted, {file.name: file.read_bytes() for file in path.iterdir() if file.name != "flushed-offset"}
 
     _, expected = run(-1)
     for open_count in count():
