@@ -8,13 +8,8 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from odradek.storage.segment.damage import MISSING_BATCHES
-from tests.support.sim.log_model import StoredBatch
+from tests.support.sim.log_model import StoredBatch, replay
 from tests.support.sim.log_simulation import LogSimulation
-
-
-class NeedsRepair(Exception):
-    """Recovery has aborted the transactions that were open at an offset gap. The model ends here."""
 
 
 def stop(sim: LogSimulation) -> None:
@@ -79,12 +74,14 @@ def _verify_recovery(sim: LogSimulation, durable: int, *, expect_exact: bool) ->
         if expect_exact and before.data in known and after.data in known and not is_rolled_between:
             assert known.index(after.data) == known.index(before.data) + 1, (before.header, after.header)
     assert sim.acked_log_start <= log.log_start_offset <= sim.requested_log_start, (sim.acked_log_start, log)
-    if damaged_ranges := log.damaged_ranges():
-        for _, damage in damaged_ranges:
-            assert (damage.reason, damage.size) == (MISSING_BATCHES, 0) and damage.end_offset in bases, damage
-            assert any(batch.header.is_transactional and batch.base < damage.first_offset for batch in model.appended)
-        raise NeedsRepair
+    assert not log.damaged_ranges(), "a crash must not need a repair"
+    aborted = replay(model.appended).aborted_batches
     _adopt_recovered(sim, recovered, durable)
+    committed = [txn for txn in replay(model.appended).completed if not txn.is_abort]
+    for batch in model.visible():
+        if batch.base in aborted and batch.records:
+            producer_id = batch.header.producer_id
+            assert not any(txn.producer_id == producer_id and txn.first <= batch.base < txn.marker for txn in committed)
 
 
 def _adopt_in_flight_append(sim: LogSimulation, batch: StoredBatch) -> None:

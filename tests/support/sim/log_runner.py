@@ -129,8 +129,6 @@ def _simulate(
             check_log(sim, full=number % 8 == 0)
             sim.check_extra_invariants()
         sim.finish()
-    except log_restarts.NeedsRepair:
-        report(f"SEED={seed} ended at a lost tail after {len(sim.trace)} steps")
     except BaseException:
         report(f"SEED={seed} after {len(sim.trace)} steps: {', '.join(sim.trace[-25:])}")
         raise

@@ -188,7 +188,10 @@ def bump_epoch(sim: LogSimulation) -> None:
 def change_config(sim: LogSimulation) -> None:
     choices = sim.config_choices
     name = sim.rng.choice([*choices])
-    sim.config = replace(sim.config, **{name: sim.rng.choice(choices[name])})
+    value = sim.rng.choice(choices[name])
+    if (name, value) in (("flush_messages", 1), ("flush_on_append", True)):
+        sim.flush()  # from now on, recovery regards everything below the high watermark as flushed
+    sim.config = replace(sim.config, **{name: value})
     sim.trace[-1] += f" {name}={getattr(sim.config, name)}"
     sim.log.config = sim.config
 
