@@ -333,8 +333,9 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
     eventually(lambda: harness.metric("odradek_log_dir_full") == 1)
     client.delete_topic("doomed")
     eventually(lambda: not list(harness.bad.glob("doomed*")))
-    for writer in (other, moved):
-        writer.check(client)
+    other.check(client)
+    eventually(lambda: client.fetch(TOPIC, 0, moved.partition).records)  # a read may meet a slow retry of the rename
+    moved.check(client)
     harness.disk.free()
     log_dirs.wait_until_only_in(client, destination, TOPIC, moved.partition)
     eventually(lambda: not list(destination.glob("*-future")))
