@@ -53,6 +53,9 @@ class DurabilityListener(Protocol):
     def on_disk_write_completed(self) -> None:
         """Expose and acknowledge the records whose flush or direct write has completed."""
 
+    def on_queued_write_completed(self) -> None:
+        """Expose and acknowledge the records that an isolated disk has written."""
+
 
 class _NoListener:
     """Ignores the disk operations that complete after their partition was closed."""
@@ -64,6 +67,9 @@ class _NoListener:
         pass
 
     def on_disk_write_completed(self) -> None:
+        pass
+
+    def on_queued_write_completed(self) -> None:
         pass
 
 
@@ -119,6 +125,8 @@ class DurabilityBarrier:
         self.first_held_offset = (
             NO_HELD_OFFSET if self._held_end_offset <= offset else max(self.first_held_offset, offset)
         )
+        if not self._waiters:
+            return
         still_waiting = []
         for end_offset, future in self._waiters:
             if end_offset > self.first_held_offset:
@@ -283,12 +291,12 @@ class PartitionDurability(Generic[P_contra]):
 
     @property
     def appends_may_await_disk(self) -> bool:
-        """Whether the next append may have to wait for a flush or direct write."""
+        """Whether the next append may have to wait for a flush or direct write. Queued writes do not count."""
         config = self._log.config
         append_may_require_flush = config.flush_on_append or config.flush_messages < LONG_MAX
         has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
         uses_direct_writes = config.preallocate or self._log.direct_writes.has_unwritten
-        return append_may_require_flush or has_pending_flush or uses_direct_writes or self._io_queue is not None
+        return append_may_require_flush or has_pending_flush or uses_direct_writes
 
     def cap_at_pending_flush(self, offset: int) -> int:
         """Cap a high watermark candidate at the first record that awaits a queued write or a required flush."""
@@ -299,11 +307,7 @@ class PartitionDurability(Generic[P_contra]):
     def on_append(self, base_offset: int, end_offset: int) -> None:
         """Start any direct write or flush that an append requires."""
         log = self._log
-        if self._io_queue is not None:
-            if self._queue_barrier is None:
-                self._queue_barrier = DurabilityBarrier()
-            self._queue_barrier.hold(base_offset, end_offset)
-            self._io_queue.notify(self._on_queue_written, end_offset)
+        self.hold_until_written(base_offset, end_offset)
         if log.direct_writes.has_unwritten:
             self._schedule_direct_write(base_offset, end_offset)
         if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
@@ -311,10 +315,21 @@ class PartitionDurability(Generic[P_contra]):
         elif log.config.flush_ms < LONG_MAX:
             self._background_io.schedule_timed_flush(self._partition)
 
+    def hold_until_written(self, base_offset: int, end_offset: int) -> None:
+        """Hold back an append until the queue has written it, if the disk is isolated."""
+        queue = self._io_queue
+        if queue is None:
+            return
+        barrier = self._queue_barrier
+        if barrier is None:
+            barrier = self._queue_barrier = DurabilityBarrier()
+        barrier.hold(base_offset, end_offset)
+        queue.notify(self._on_queue_written, end_offset)
+
     def _on_queue_written(self, end_offset: int) -> None:
         if self._queue_barrier is not None:
             self._queue_barrier.release(end_offset)
-            self._partition.on_disk_write_completed()
+            self._partition.on_queued_write_completed()
 
     def wake_when_disk_responds(self) -> None:
         """Retry the delayed fetches after a read has raised DiskBusy."""

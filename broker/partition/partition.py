@@ -324,6 +324,8 @@ class Partition:
             stats.messages_in += end_offset - result.base_offset
             if not self._append_advances_high_watermark:
                 self._after_append(result.base_offset, end_offset)
+            elif disk.queue is not None:
+                self.durability.hold_until_written(result.base_offset, end_offset)
             elif log.advance_high_watermark(end_offset) and self._waiters:
                 self.wake_waiters()
         else:
@@ -402,6 +404,15 @@ class Partition:
         self.update_fast_path_flags()
         self.maybe_increment_high_watermark()
         self._wake_delayed_produces()  # acks=1 does not depend on the high watermark
+
+    def on_queued_write_completed(self) -> None:
+        """Expose and acknowledge the records that an isolated disk has written."""
+        if not self._append_advances_high_watermark:
+            self.on_disk_write_completed()
+            return
+        if self.log.advance_high_watermark(self.durability.cap_at_pending_flush(self.log.log_end_offset)):
+            self.wake_waiters()
+        self._wake_delayed_produces()
 
     def _wake_delayed_produces(self) -> None:
         if self._delayed_produces:

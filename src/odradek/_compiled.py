@@ -71,6 +71,7 @@ MODULES = (
     "odradek.storage.delivery.watermark",
     "odradek.storage.env.disk",
     "odradek.storage.env.io_queue",
+    "odradek.storage.env.wakeup",
     "odradek.storage.limits",
     "odradek.storage.log.append",
     "odradek.storage.log.integrity",

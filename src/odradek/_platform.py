@@ -371,6 +371,35 @@ def usable_cpu_count() -> int:
     return os.cpu_count() or 1
 
 
+def current_cpu() -> int:
+    """Return the number of the CPU that runs the calling thread, or -1 if it is unknown."""
+    sched_getcpu = _linux_function("sched_getcpu")
+    return -1 if sched_getcpu is None else int(sched_getcpu())
+
+
+def set_thread_cpu(thread_id: int, cpu: int) -> bool:
+    """Restrict a thread to one CPU.
+
+    Args:
+        thread_id: Native ID of a thread of this process.
+        cpu: The CPU, or -1 for all that the calling thread may use.
+
+    Returns:
+        False if the platform does not allow it.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.sched_setaffinity(thread_id, os.sched_getaffinity(0) if cpu < 0 else (cpu,))
+            return True
+    return False
+
+
+def yield_cpu() -> None:
+    """Let another thread run on this CPU, on Linux. Unlike `os.sched_yield` in Python 3.11, this releases the GIL."""
+    if (sched_yield := _linux_function("sched_yield")) is not None:
+        sched_yield()
+
+
 def raise_fd_limit() -> int:
     """Raise the soft descriptor limit as far as possible, as the JVM does, and return the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -9,6 +9,9 @@ The queue's thread runs the operations in order. For the event loop, there are t
 The files therefore lag behind the logs, as if the process had been killed a little earlier. An append is acknowledged
 only after `notify` reports it as written, and other threads wait for earlier operations before they use the directory.
 
+The event loop also waits for its writes once per iteration, but only as long as writes to the page cache should take.
+If both threads ran at once, they would exchange the GIL at every system call, which costs more than the writes.
+
 An asynchronous operation cannot report an error to its caller. The queue retries it on a full disk, and otherwise
 fails the directory. Writes and file creations that find no space are postponed, so that reads and deletions can
 overtake them.
@@ -35,6 +38,7 @@ from typing import Any, Final, Protocol
 
 from odradek._platform import read_resident
 from odradek.storage.env.fs import Buffer, File
+from odradek.storage.env.wakeup import Wakeup
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
 from odradek.storage.limits import ResourceLimit
 
@@ -47,6 +51,14 @@ MAX_QUEUED_BYTES: Final = 8 * 1024 * 1024
 MAX_MERGED_BYTES: Final = 256 * 1024
 """A write of this size starts immediately instead of at the end of the event loop iteration."""
 RETRY_INTERVAL_S: Final = 0.1
+MIN_WRITE_WAIT_S = 0.0005
+MAX_WRITE_WAIT_S = 0.005
+WAIT_PER_WRITE_S: Final = 30e-6
+WAIT_PER_BYTE_S: Final = 2e-9
+"""The wait for writes is the minimum plus these generous estimates for the page cache, up to the maximum."""
+WRITE_WAIT_BACKOFF: Final = 10
+"""After waiting for writes in vain, the event loop does not wait for this multiple of the time that it lost."""
+_NO_DATA: Final = bytearray()
 
 
 class EventLoop(Protocol):
@@ -60,14 +72,14 @@ class EventLoop(Protocol):
 
 
 class _Operation:
-    """A queued call. `file` is set for the kinds that can be postponed, and `data` is not empty for a write."""
+    """A queued call, or a write of `data` if `call` is None. `file` is set for the kinds that can be postponed."""
 
-    def __init__(self, call: Callable[[], Any], path: str, file: QueuedFile | None = None) -> None:
+    def __init__(self, call: Callable[[], Any] | None, path: str, file: QueuedFile | None = None) -> None:
         self.call = call
         self.path = path
         self.file = file
         self.position = 0
-        self.data = bytearray()
+        self.data = _NO_DATA
         self.batch_number = 0
         self.is_cleanup = False  # runs even if the directory has failed
         self.when_full: Callable[[], None] | None = None  # replaces `call` if that finds no space and is not awaited
@@ -84,6 +96,7 @@ class _Batch:
         self.operations: list[_Operation] = []
         self.callbacks: dict[Callable[[int], None], int] = {}
         self.size_bytes = 0
+        self.waiter: SimpleQueue[None] | None = None  # set while the event loop waits for the batch
 
 
 class IoQueue:
@@ -104,10 +117,12 @@ class IoQueue:
         self._loop_thread = 0
         self._on_failure: Callable[[StorageFailure], None] = lambda failure: None
         self._call_starts: dict[int, float] = {}  # by thread
-        self._submitted: SimpleQueue[_Batch | None] = SimpleQueue()
+        self._submitted: deque[_Batch] = deque()
+        self._wakeup: Wakeup | None = None  # set by `start`
         # Idle files are closed in a second thread, because the first may be waiting for a free descriptor.
         self._closes: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._condition = threading.Condition(threading.Lock())
+        self._waiting_thread_count = 0  # guarded by the condition
         # Written by the event loop.
         self._open_batch: _Batch | None = None
         self._batches: deque[_Batch] = deque()  # whose callbacks have not run
@@ -115,6 +130,10 @@ class IoQueue:
         self._overdue_number = 0  # the loop gave up waiting for this batch, and does not wait for later ones meanwhile
         self._window_end = 0.0
         self._remaining_wait_s = 0.0
+        self._is_write_scheduled = False
+        self._write_backoff_end = 0.0
+        self._expedite_count = 0  # calls of `expedite` in this event loop iteration
+        self._is_contended = False  # the last iteration with writes had several
         # Written by the queue's thread.
         self._queue_thread = 0
         self._processed_number = 0
@@ -142,13 +161,17 @@ class IoQueue:
         """
         self._loop, self._loop_thread, self._on_failure = loop, get_ident(), on_failure
         self._startup_thread = 0
-        threading.Thread(target=self._run, name="disk", daemon=True).start()
+        wakeup = self._wakeup = Wakeup()
+        thread = threading.Thread(target=self._run, args=(wakeup,), name="disk", daemon=True)
+        thread.start()
+        wakeup.worker_id = thread.native_id or 0
         threading.Thread(target=self._run_closes, name="disk", daemon=True).start()
 
     def stop(self) -> None:
         """Request shutdown without blocking. The worker threads drain the queue and then exit."""
         self._submit()
-        self._submitted.put(None)
+        if self._wakeup is not None:
+            self._wakeup.close()
         self._closes.put(None)
         self._loop_thread = 0
 
@@ -198,8 +221,10 @@ class IoQueue:
         number = self._last_number
         if self._processed_number < number and get_ident() != self._queue_thread:
             with self._condition:
+                self._waiting_thread_count += 1
                 while self._processed_number < number:
                     self._condition.wait()
+                self._waiting_thread_count -= 1
         if not is_read:
             self._ensure_online()
         return self.track(call)
@@ -316,6 +341,12 @@ class IoQueue:
         """
         (self._batches[-1] if self._batches else self._get_open_batch()).callbacks[callback] = argument
 
+    def expedite(self) -> None:
+        """Try to complete a request's writes and run their callbacks now, unless other requests may share the wait."""
+        self._expedite_count += 1
+        if self._expedite_count == 1 and not self._is_contended:
+            self._submit_and_wait()
+
     def add(self, operation: _Operation) -> None:
         """Queue an operation without waiting for it."""
         batch = self._get_open_batch()
@@ -328,15 +359,16 @@ class IoQueue:
         """Queue a copy of `data`, merged with the file's previous write if possible."""
         batch, write = self._get_open_batch(), file.last_write
         if write is None or write.batch_number != batch.number or write.position + len(write.data) != position:
-            write = file.last_write = _Operation(file.write_oldest, file.path, file)
-            write.position = position
+            write = file.last_write = _Operation(None, file.path, file)
+            write.position, write.data = position, bytearray(data)
             file.writes.append(write)
             self.add(write)
-        write.data += data
+        else:
+            write.data += data
         size = len(data)
         batch.size_bytes += size
         self.queued_bytes += size
-        if batch.size_bytes >= MAX_MERGED_BYTES:
+        if len(write.data) >= MAX_MERGED_BYTES:
             self._submit()
 
     def _get_open_batch(self) -> _Batch:
@@ -345,16 +377,45 @@ class IoQueue:
             self._last_number += 1
             batch = self._open_batch = _Batch(self._last_number)
             self._batches.append(batch)
-            self._loop.call_soon(self._submit)
+            if not self._is_write_scheduled:
+                self._is_write_scheduled = True
+                self._loop.call_soon(self._end_iteration)
         return batch
+
+    def _end_iteration(self) -> None:
+        self._is_write_scheduled = False
+        self._is_contended, self._expedite_count = self._expedite_count > 1, 0
+        self._submit_and_wait()
+
+    def _submit_and_wait(self) -> None:
+        batch = self._open_batch
+        if batch is None:
+            return
+        if self._submitted or monotonic() < self._write_backoff_end:  # the thread is behind
+            self._submit()
+            return
+        expected_s = len(batch.operations) * WAIT_PER_WRITE_S + self.queued_bytes * WAIT_PER_BYTE_S
+        timeout_s = min(MIN_WRITE_WAIT_S + expected_s, MAX_WRITE_WAIT_S)
+        waiter = batch.waiter = SimpleQueue()
+        self._submit()
+        try:
+            waiter.get(True, timeout_s)
+        except Empty:
+            self._write_backoff_end = monotonic() + timeout_s * WRITE_WAIT_BACKOFF
+        batch.waiter = None  # first, so that one of the two threads sees the other's update
+        self._run_callbacks()
 
     def _submit(self) -> None:
         batch, self._open_batch = self._open_batch, None
-        if batch is not None:
+        if batch is not None and self._wakeup is not None:
             for operation in batch.operations:
                 if operation.file is not None:
                     operation.file.last_write = None
-            self._submitted.put(batch)
+            self._submitted.append(batch)
+            self._wakeup.send(None if batch.waiter is None else self._is_drained)
+
+    def _is_drained(self) -> bool:
+        return self._processed_number == self._last_number
 
     def _run_with_deadline(self, operation: _Operation, is_read: bool) -> Any:
         started = monotonic()
@@ -402,16 +463,13 @@ class IoQueue:
 
     # --- the queue's thread ---
 
-    def _run(self) -> None:
+    def _run(self, wakeup: Wakeup) -> None:
         self._queue_thread = get_ident()
-        while True:
-            try:
-                batch = self._submitted.get(timeout=RETRY_INTERVAL_S if self._postponed else None)
-            except Empty:
-                batch = _Batch(self._processed_number)
-            if batch is None:
-                return
-            self._process(batch)
+        while wakeup.receive(RETRY_INTERVAL_S if self._postponed else None):
+            if self._postponed and not self._submitted:
+                self._process(_Batch(self._processed_number))
+            while self._submitted:
+                self._process(self._submitted.popleft())
 
     def _run_closes(self) -> None:
         while (close := self._closes.get()) is not None:
@@ -426,18 +484,24 @@ class IoQueue:
             self._retry_postponed()
         for operation in batch.operations:
             # All later writes are postponed too, so that a log never has data after a gap.
-            must_wait = bool(postponed) and (bool(operation.data) or operation.path in self.postponed_paths)
+            must_wait = bool(postponed) and (operation.call is None or operation.path in self.postponed_paths)
             if (must_wait and operation.file is not None and not operation.is_open) or not self._execute(operation):
                 postponed.append(operation)
                 self.postponed_paths.add(operation.path)
                 if operation.is_open and operation.file is not None:
                     self._uncreated_files.append(operation.file)
         batch.operations.clear()
-        with self._condition:
-            self._processed_number = batch.number
-            self._condition.notify_all()
-        if not postponed and self.failure is None:
+        self._processed_number = batch.number
+        if self._waiting_thread_count:
+            with self._condition:
+                self._condition.notify_all()
+        is_written = not postponed and self.failure is None
+        if is_written:
             self._written_number = batch.number
+        waiter = batch.waiter
+        if waiter is not None:
+            waiter.put(None)
+        elif is_written:
             self._call_on_loop(self._run_callbacks)
 
     def _retry_postponed(self) -> None:
@@ -452,7 +516,7 @@ class IoQueue:
 
     def _execute(self, operation: _Operation) -> bool:
         """Run an operation. Return False if it must be postponed."""
-        thread = get_ident()
+        thread = self._queue_thread
         started = self._call_starts[thread] = monotonic()
         error = self._attempt(operation)
         if operation.when_full is not None and isinstance(error, DiskFull):
@@ -482,8 +546,12 @@ class IoQueue:
         try:
             if not operation.is_cleanup and not operation.is_read:
                 self._ensure_online()
-            if operation.file is None or not operation.file.is_deleted or operation.is_cleanup:
-                result = operation.call()
+            call, file = operation.call, operation.file
+            if file is None or not file.is_deleted or operation.is_cleanup:
+                if call is not None:
+                    result = call()
+                elif file is not None:
+                    file.write_oldest()
         except Exception as failure:
             error = failure
         if operation.waiter is not None:

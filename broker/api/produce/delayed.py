@@ -9,6 +9,7 @@ from odradek.broker.partition.errors import NotEnoughReplicasAfterAppend, NotLea
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
+from odradek.storage.env.io_queue import IoQueue
 
 DEFAULT_TIMEOUT_MS = 30_000
 """Used for acks=1, for which Kafka ignores the request's timeout, and if that timeout is not positive."""
@@ -22,6 +23,29 @@ class PendingAppends:
     def __init__(self) -> None:
         self.batches: list[ProduceBatch] = []
         self.end_offset = 0
+
+
+def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool:
+    """Try to write a request's queued appends now, which is faster than delaying its response.
+
+    Args:
+        pending: The appends that could not be acknowledged.
+        acks: The request's acks.
+
+    Returns:
+        Whether all of them have succeeded.
+    """
+    queues: list[IoQueue] = []
+    for partition in pending:
+        queue = partition.log.disk.queue
+        if queue is not None and queue not in queues:
+            queues.append(queue)
+            queue.expedite()
+    for partition, appends in pending.items():
+        end_offset = appends.end_offset
+        if not partition.can_acknowledge(end_offset, acks) or _find_failure(partition, end_offset, acks) is not None:
+            return False
+    return True
 
 
 class DelayedProduce(DelayedOperation):
@@ -84,20 +108,21 @@ class DelayedProduce(DelayedOperation):
     def _finish_partition(self, partition: Partition) -> None:
         appends = self._pending.pop(partition)
         del partition.delayed_produces[self]
-        failure = self._find_failure(partition, appends.end_offset)
+        failure = _find_failure(partition, appends.end_offset, self._call.acks)
         if failure is not None:
             for batch in appends.batches:
                 self._set_error(batch, failure)
 
-    def _find_failure(self, partition: Partition, end_offset: int) -> Exception | None:
-        if partition.failure is not None:  # checked first: an fsync that succeeds after a failed one proves nothing
-            return partition.failure
-        if not partition.is_leader:
-            return NotLeader(partition.leader_id, partition.leader_epoch)
-        if not partition.can_acknowledge(end_offset, self._call.acks):
-            if partition.log.disk.is_blocked:
-                return partition.log.disk.unavailable_error()
-            return ProduceTimeout(f"The append to {partition.tp} did not become durable within the request timeout.")
-        if self._call.acks == ACKS_ALL and len(partition.isr) < partition.effective_min_isr:
-            return NotEnoughReplicasAfterAppend(f"The ISR of {partition.tp} is now smaller than min.insync.replicas.")
-        return None
+
+def _find_failure(partition: Partition, end_offset: int, acks: int) -> Exception | None:
+    if partition.failure is not None:  # checked first: an fsync that succeeds after a failed one proves nothing
+        return partition.failure
+    if not partition.is_leader:
+        return NotLeader(partition.leader_id, partition.leader_epoch)
+    if not partition.can_acknowledge(end_offset, acks):
+        if partition.log.disk.is_blocked:
+            return partition.log.disk.unavailable_error()
+        return ProduceTimeout(f"The append to {partition.tp} did not become durable within the request timeout.")
+    if acks == ACKS_ALL and len(partition.isr) < partition.effective_min_isr:
+        return NotEnoughReplicasAfterAppend(f"The ISR of {partition.tp} is now smaller than min.insync.replicas.")
+    return None

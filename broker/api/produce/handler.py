@@ -27,7 +27,7 @@ from typing import Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends
+from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends, expedite_writes
 from odradek.broker.api.produce.internal_topics import check_coordinator_records
 from odradek.broker.api.produce.transactions import (
     get_transaction_supported_operation,
@@ -297,7 +297,7 @@ class ProduceApi:
         if call.acks == 0:
             context.should_close = bool(call.errors())
             return None
-        if pending:
+        if pending and not expedite_writes(pending, call.acks):
             return DelayedProduce(self._purgatory, call, pending, partial(self._set_exception, call, context))
         return call
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from odradek.storage.env import posix
+from odradek.storage.env import io_queue, posix
 from odradek.storage.env.disk import MIN_CALL_TIMEOUT_S, Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
@@ -166,3 +166,41 @@ def test_long_call_is_neither_abandoned_nor_a_stall(tmp_path: Path) -> None:
         return disk.queue.blocked_seconds
 
     assert disk.run_unless_stalled(recover, lambda result: None, is_long=True) == 0
+
+
+async def test_only_uncontended_writes_are_expedited(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = await asyncio.to_thread(harness.fs.open, f"{tmp_path}/a", create=True)
+    monkeypatch.setattr(io_queue, "MIN_WRITE_WAIT_S", 60.0)
+    monkeypatch.setattr(io_queue, "MAX_WRITE_WAIT_S", 60.0)
+    size = 0
+    for expected in ([True], [True, False, False], [False, False], [False], [True]):
+        for is_expedited in expected:
+            file.write_at(b"x", size)
+            size += 1
+            written = harness.written()
+            harness.queue.expedite()
+            assert written.done() == is_expedited == ((tmp_path / "a").stat().st_size == size)
+        await asyncio.sleep(0)
+        assert written.done()
+
+
+@pytest.mark.parametrize("fault", ["hung", "full"])
+async def test_expedited_write_is_not_reported_until_it_succeeds(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    def pwrite(fd: int, data: bytes, position: int) -> int:
+        is_writable = harness.gate.wait(None if fault == "hung" else 0)
+        return (os.pwrite if is_writable else write_to_full_disk)(fd, data, position)
+
+    file = await asyncio.to_thread(harness.fs.open, f"{tmp_path}/a", create=True)
+    monkeypatch.setattr(posix, "pwrite", pwrite)
+    file.write_at(b"data", 0)
+    written = harness.written()
+    harness.queue.expedite()
+    await asyncio.sleep(0)
+    assert not written.done()
+    harness.gate.set()
+    await written
+    assert (tmp_path / "a").read_bytes() == b"data"
