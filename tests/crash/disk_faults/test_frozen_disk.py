@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, DiskFaultHarness
+from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, NOT_LEADER_OR_FOLLOWER, DiskFaultHarness
 from tests.support.mounts import MIB
 
 
@@ -21,3 +21,21 @@ def test_frozen_disk_does_not_affect_other_directory(harness: DiskFaultHarness, 
     finally:
         harness.disk.thaw()
     harness.assert_recovers()
+
+
+def test_broker_starts_without_a_frozen_disk(harness: DiskFaultHarness) -> None:
+    writers = harness.start_filled()
+    harness.client.close()
+    assert harness.broker.stop() == 0
+    harness.broker.properties["odradek.log.dir.startup.timeout.ms"] = "500"
+    harness.disk.freeze()
+    try:
+        harness.broker.start()
+        harness.connect()
+        harness.assert_bad_dir_offline(writers, "not responding", NOT_LEADER_OR_FOLLOWER)
+    finally:
+        harness.disk.thaw()
+    harness.client.close()
+    assert harness.broker.stop() == 0
+    del harness.broker.properties["odradek.log.dir.startup.timeout.ms"]
+    harness.restart()
