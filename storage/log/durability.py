@@ -57,11 +57,12 @@ class FlushPlan:
         "_files",
         "_fs",
         "_records_offset",
+        "_roll_markers",
         "_state",
         "_truncation_count",
         "epoch_checkpoint",
         "paths_to_sync",
-        "roll_markers",
+        "removed_roll_markers",
         "segment_sizes",
         "skips_indexes",
         "target_offset",
@@ -85,7 +86,8 @@ class FlushPlan:
         self._state = state
         self._truncation_count = state.truncation_count
         self._records_offset = target_offset > max(state.recorded_flush_offset, state.offsets.recovery_point)
-        self.roll_markers = [offset for offset in state.roll_markers if offset <= target_offset]
+        self._roll_markers = [offset for offset in state.roll_markers if offset <= target_offset]
+        self.removed_roll_markers: list[int] = []  # set by run
         self._files = files
         self.paths_to_sync = paths_to_sync
         self._directories = directories
@@ -122,7 +124,8 @@ class FlushPlan:
         if state.truncation_count != self._truncation_count:
             return
         with suppress(OSError):
-            remove_roll_markers(self._fs, state.path, self.roll_markers)
+            remove_roll_markers(self._fs, state.path, self._roll_markers)
+            self.removed_roll_markers = self._roll_markers
             if self._records_offset and not state.is_closed:  # a clean shutdown writes the checkpoints
                 write_flushed_offset(self._fs, state.path, FlushedOffset(self.target_offset))
 
@@ -342,8 +345,8 @@ class LogDurability:
         elif plan.target_offset >= state.offsets.recovery_point:
             state.unsynced_index_offset = LONG_MAX
         state.offsets.advance_recovery_point(min(plan.target_offset, state.offsets.log_end_offset))
-        if plan.roll_markers:
-            state.forget_roll_markers(plan.roll_markers)
+        if plan.removed_roll_markers:
+            state.forget_roll_markers(plan.removed_roll_markers)
         state.last_flush_ms = state.clock.now_ms()
         state.stats.flushes += 1
         for segment, size in plan.segment_sizes:

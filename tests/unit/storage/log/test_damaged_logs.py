@@ -535,6 +535,25 @@ def test_flushed_segment_without_its_marker_is_damage(open_log, file):
     assert ([aborted_at(log, offset) for offset in (0, 3)], len(log.damaged_ranges())) == ([[(8, 0)], []], 1)
 
 
+@pytest.mark.parametrize("obstacle", ["truncation", "error"])
+def test_roll_marker_that_a_flush_left_is_removed_by_the_next_one(open_log, fs, tmp_path, obstacle):
+    log = open_log()
+    write_across_segments(log)
+    fill(log, [NOW, NOW])
+    plan = log.durability.plan_flush()
+    if obstacle == "truncation":
+        log.truncate_to(6)
+    else:
+        fs.inject_fault("unlink", tmp_path, ".unflushed", code=errno.EIO)
+    plan.run()
+    log.durability.on_flush_completed(plan)
+    assert list(Path(log.path).glob("*.unflushed"))
+    fs.faults.clear()
+    append(log)
+    log.flush()
+    assert not list(Path(log.path).glob("*.unflushed"))
+
+
 def test_replicated_gap_in_a_transaction_is_no_damage(open_log):
     log = open_log(segment_bytes=SIZE)
     append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
