@@ -1,10 +1,10 @@
-"""Files in a partition directory that tell recovery what was flushed, without an fsync of their own.
+"""Files in a partition directory that record for recovery what was flushed, without an fsync of their own.
 
 - `flushed-offset` is overwritten after each flush. It survives a process crash. After a power failure it may be stale
   or invalid, but it is never too high.
-- An empty `<offset>.unflushed` file, the roll marker, says that a segment ended at this offset when it rolled and has
-  been neither flushed nor compacted since. It is created before the next segment, and directory changes persist in
-  order, so that segment cannot survive a power failure without it.
+- An empty `<offset>.unflushed` file, the roll marker, records that a segment ended at this offset when it rolled and
+  has been neither flushed nor compacted since. It is created before the next segment, and directory changes persist
+  in order, so that segment cannot survive a power failure without it.
 
 Kafka ignores both. See docs/design/adr/0020-non-destructive-recovery.md.
 """

@@ -98,7 +98,7 @@ class OffsetMap:
         return self._find(high, low)[1]
 
     def is_in_bitmap(self, first_offset: int, last_offset: int) -> bool:
-        """Return whether `is_replaced` is exact for every offset in an inclusive range."""
+        """Return whether the bitmap covers an inclusive range, so that `is_replaced` misses no replacement in it."""
         return self._bitmap_start <= first_offset <= last_offset < self._bitmap_end
 
     def is_replaced(self, first_offset: int, last_offset: int) -> bool:

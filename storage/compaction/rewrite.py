@@ -401,6 +401,7 @@ class _Cleaner:
                 offset = batch.base_offset + record.offset_delta
                 if is_mapped and offset_map.is_replaced(offset, offset):
                     continue
+                # The map has seen every key of a mapped batch, so a record that it did not replace is the latest.
                 is_latest = (is_in_bitmap and record.has_key()) or self._is_latest_for_key(record.key(), offset)
                 is_expired = record.is_tombstone and not decision.retain_tombstones
                 if offset <= offset_map.latest_offset and (is_expired or not is_latest):

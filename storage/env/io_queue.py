@@ -57,7 +57,7 @@ WAIT_PER_WRITE_S: Final = 30e-6
 WAIT_PER_BYTE_S: Final = 2e-9
 """The wait for writes is the minimum plus these generous estimates for the page cache, up to the maximum."""
 WRITE_WAIT_BACKOFF: Final = 10
-"""After waiting for writes in vain, the event loop does not wait for this multiple of the time that it lost."""
+"""After a wait for writes times out, the event loop skips such waits for this multiple of the timeout."""
 _NO_DATA: Final = bytearray()
 
 

@@ -132,27 +132,27 @@ class SegmentRecovery:
     def _on_gap(self, gap: DamagedRange, *, has_matching_indexes: bool) -> None:
         """Handle offsets that are missing before the next segment. Compaction and replication also leave such gaps."""
         state, segment, end_offset = self._state, self._segment, gap.end_offset or 0
-        is_marked = segment.base_offset in self._evidence.damaged_segments
+        was_damaged = segment.base_offset in self._evidence.damaged_segments
         is_flushed = self._is_flushed or gap.first_offset < self._evidence.flushed_offset
         rolled_offsets = [offset for offset in state.roll_markers if segment.base_offset < offset <= end_offset]
-        is_cut = max(rolled_offsets, default=0) > gap.first_offset
-        if rolled_offsets and not is_cut and not is_marked:
+        is_short = max(rolled_offsets, default=0) > gap.first_offset
+        if rolled_offsets and not is_short and not was_damaged:
             return
-        may_have_lost_marker = self._may_have_lost_marker()
-        if is_cut and may_have_lost_marker and not is_flushed:
+        may_have_lost_txn_marker = self._may_have_lost_txn_marker()
+        if is_short and may_have_lost_txn_marker and not is_flushed:
             # Flushes are in offset order, so the later segments are unflushed too, as they are after a torn write.
             logger.warning("truncating log after lost writes path=%s %s", segment.log.path, gap.describe())
             quarantine_segments_after(state, segment.base_offset)
             return
         # The cleaner flushes a segment with its indexes, so they match unless batches were lost.
-        is_indexed = not has_matching_indexes or has_abort_in(
+        has_index_evidence = not has_matching_indexes or has_abort_in(
             segment.txn_index.read_bytes(), gap.first_offset, end_offset
         )
-        is_lost = (is_cut or is_indexed) if may_have_lost_marker else (is_flushed and is_indexed)
-        if is_lost or (is_marked and not state.config.is_compact):
+        is_lost = (is_short or has_index_evidence) if may_have_lost_txn_marker else (is_flushed and has_index_evidence)
+        if is_lost or (was_damaged and not state.config.is_compact):
             self._keep(gap)
 
-    def _may_have_lost_marker(self) -> bool:
+    def _may_have_lost_txn_marker(self) -> bool:
         """A crash can lose a rolled segment's last batches but keep later ones, whose commit would expose an abort."""
         state = self._state
         return any(entry.has_ongoing_transaction for entry in state.producers.producers.values()) and any(

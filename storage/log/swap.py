@@ -5,8 +5,9 @@ is, make the cleaned segments part of the log:
 
 1. stage (any thread): rename `.cleaned` to `.swap`, highest base offset first. After a crash during this step, the
    lowest base offset still has a `.cleaned` file, so recovery removes the group's new files and keeps the sources.
-   After a crash in any later step, recovery deletes the sources and completes the renames. Sources
-   that still have a roll marker are first flushed and lose it, or recovery would take the cleaner's gaps for a crash.
+   After a crash in any later step, recovery deletes the sources and completes the renames. Before this step,
+   sources with a roll marker are flushed and the marker is removed, or recovery would mistake the cleaner's gaps for
+   lost writes.
 2. switch (event loop thread): replace the sources with the `.swap` segments in memory.
 3. mark_sources_deleted (any thread): rename the source files to `.deleted`, along with producer snapshots that no
    longer match a segment's base offset.
@@ -83,7 +84,7 @@ class SegmentSwap:
         self._new_segments: list[LogSegment] = []  # set by switch
         self._roll_markers: list[int] = []
         self._unflushed_paths: list[str] = []
-        for segment in (state.roll_markers and self._find_sources()) or ():
+        for segment in self._find_sources() or ():
             end_offset = state.segment_end_offset(segment)
             if markers := [offset for offset in state.roll_markers if segment.base_offset < offset <= end_offset]:
                 self._roll_markers += markers
