@@ -17,7 +17,7 @@ from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
 from odradek.config.views import LONG_MAX, LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
@@ -194,5 +194,5 @@ class CheckpointScheduler:
     async def expire_producers(self) -> None:
         """Remove producers that have been idle for longer than producer.id.expiration.ms."""
         now_ms = self._clock.now_ms()
-        async for partition in sliced(list(self._partitions)):
+        async for partition in sliced(iter_snapshot(self._partitions)):
             partition.log.expire_producers(now_ms)

@@ -18,6 +18,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.config.views import LogManagerConfig
 from odradek.storage.env.clock import Clock
@@ -89,10 +90,9 @@ class RetentionManager:
     async def run_once(self) -> None:
         """Apply retention to every log, then unlink the files whose deletion delay has expired."""
         started_ns = self._clock.monotonic_ns()
-        partitions = tuple(self._partitions)
         self._unfinished = {log: deletion for log, deletion in self._unfinished.items() if not log.is_closed}
-        self.checked_count, self.total_count = 0, len(partitions)
-        for number, partition in enumerate(partitions, 1):
+        self.checked_count, self.total_count = 0, len(self._partitions)
+        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
             await self.delete_old_segments(partition)
             self.checked_count = number
             if number % PARTITIONS_PER_YIELD == 0:

@@ -13,6 +13,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.segment_check import run_check
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD, Scheduler
+from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.manager import LogManager
@@ -84,7 +85,7 @@ class LogScrubber:
         """Check the segments of one directory. The first pass skips those that this process has written or scanned."""
         is_repeat, checked_bytes = path in self._scrubbed_dirs, 0
         self._scrubbed_dirs.add(path)
-        for number, partition in enumerate(tuple(self._partitions), 1):
+        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
             if not number % ITEMS_PER_YIELD:
                 await asyncio.sleep(0)
             if os.path.dirname(partition.log.path) != path:

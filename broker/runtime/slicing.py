@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator
 from time import monotonic_ns
 from typing import TypeVar
 
@@ -33,6 +34,19 @@ class TimeSlice:
             self._end_ns = 0
             return True
         return False
+
+
+def iter_snapshot(items: Iterable[T]) -> Iterator[T]:
+    """Iterate over a copy of a collection that other tasks modify.
+
+    Unlike a list, the copy releases each item in turn. Items that were removed meanwhile, such as the partitions of a
+    deleted topic, are therefore not all freed in one long step at the end.
+
+    Args:
+        items: Copied immediately.
+    """
+    remaining = deque(items)
+    return (remaining.popleft() for _ in range(len(remaining)))
 
 
 async def collect(items: Iterable[T]) -> list[T]:

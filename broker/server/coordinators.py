@@ -22,6 +22,7 @@ from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_del
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter, TransactionVerifier
+from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.usage import Usage, UsageMeter
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
@@ -100,7 +101,7 @@ class CoordinatorComponents:
                 yield from group_shard.measure_usage()
             for transaction_shard in self.transactions.shards():
                 yield from transaction_shard.measure_usage()
-            for partition in list(partitions):
+            for partition in iter_snapshot(partitions):
                 yield runtime.limits.producer_ids, partition.log.producer_count
 
         self.is_usage_known = False  # whether all state has been loaded and measured

@@ -33,6 +33,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import CleanerConfig
@@ -274,7 +275,7 @@ class LogCleaner:
         max_ratio, max_delay_ms = 0.0, 0
         candidates = []
         has_reset_checkpoint = False
-        for number, partition in enumerate(tuple(self._partitions), 1):
+        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
             if not number % LOGS_PER_YIELD:
                 await asyncio.sleep(0)
             log = partition.log
