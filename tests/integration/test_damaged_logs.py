@@ -142,6 +142,7 @@ def test_damage_affects_only_its_partition(broker):
     broker.stop()
     for path in [*broker.data_directory.glob("*-checkpoint"), *partition_dir(broker, "no-end").glob("*.snapshot")]:
         path.unlink()
+    (partition_dir(broker, "no-end") / "flushed-offset").unlink(missing_ok=True)
     active_segment(broker, "no-end")[0].write_bytes(b"\xff" * 100)
     seal(flip_bits(active_segment(broker, "sealed")[0], 67))
     path = partition_dir(broker, "wrong-id") / "partition.metadata"
