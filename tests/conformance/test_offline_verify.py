@@ -119,6 +119,8 @@ def test_unclean_shutdown_artifacts_are_not_reported_as_corruption(
     for disk in disks(copy):
         (disk / ".kafka_cleanshutdown").unlink()
         (disk / "recovery-point-offset-checkpoint").write_text("0\n0\n")
+        for path in list(disk.glob("*/flushed-offset")):
+            path.unlink()
     torn = files(copy, "codecs-0", ".log")[-1]
     torn.write_bytes(torn.read_bytes()[:-7])
     index = files(copy, "spread-0", ".timeindex")[-1]
