@@ -122,11 +122,12 @@ def _check_response_size(size: int, limit: ResourceLimit) -> None:
 class _RouteEntry:
     """A route with its request statistics."""
 
-    __slots__ = ("_codec", "api_key", "response_limit", "route", "slots", "stats")
+    __slots__ = ("_codec", "api_key", "listing_slots", "response_limit", "route", "slots", "stats")
 
     def __init__(self, route: Route, stats: BrokerStats, slots: asyncio.Semaphore) -> None:
         self.route = route
         self.slots = slots
+        self.listing_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS) if route.is_listing else None
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
@@ -186,7 +187,16 @@ class _RouteEntry:
 class _DispatchedRequest(PendingRequest):
     """A request that is large, has a large response, or whose handler has suspended or delayed the response."""
 
-    __slots__ = ("_delayed_at_ns", "_dispatcher", "_entry", "_is_encoding", "_is_large", "_lease", "_started_ns")
+    __slots__ = (
+        "_delayed_at_ns",
+        "_dispatcher",
+        "_entry",
+        "_is_encoding",
+        "_is_large",
+        "_lease",
+        "_slots",
+        "_started_ns",
+    )
 
     def __init__(
         self, entry: _RouteEntry, context: RequestContext, started_ns: int, dispatcher: RequestDispatcher
@@ -197,12 +207,13 @@ class _DispatchedRequest(PendingRequest):
         self._is_large = False
         self._is_encoding = False
         self._lease: asyncio.TimerHandle | None = None  # set while the request has a slot
+        self._slots = entry.slots
         self._started_ns = started_ns
         self._delayed_at_ns = dispatcher.monotonic_ns()
 
     async def _acquire_slot(self, backlog: _Backlog) -> None:
         try:
-            await self._entry.slots.acquire()
+            await self._slots.acquire()
         finally:
             backlog.remove(self)
         self._lease = asyncio.get_running_loop().call_later(SLOT_LEASE_S, self._release_slot)
@@ -211,14 +222,22 @@ class _DispatchedRequest(PendingRequest):
         if self._lease is not None:
             self._lease.cancel()
             self._lease = None
-            self._entry.slots.release()
+            self._slots.release()
 
     async def handle_large(self, frame: memoryview, position: int) -> None:
         """Wait for a slot, then decode and handle a request that is too large to decode on the event loop."""
         self._is_large = True
+        await self._handle_with_slot(partial(self._decode_and_handle, frame, position))
+
+    async def handle_listing(self, request: Any, size: int, slots: asyncio.Semaphore) -> None:
+        """Wait for one of `slots`, then handle a small request whose result may be large."""
+        self._slots = slots
+        await self._handle_with_slot(partial(self._handle_decoded, request, size))
+
+    async def _handle_with_slot(self, handle: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         await self._acquire_slot(self._dispatcher.request_backlog)
         try:
-            await self.await_handler(self._decode_and_handle(frame, position))
+            await self.await_handler(handle())
             if self._is_operation_working():
                 await get_run_queue().repeat(self._is_operation_working)
         finally:
@@ -232,6 +251,14 @@ class _DispatchedRequest(PendingRequest):
             # Its rebalance waits for the other members, whose requests need the slot. It keeps few protocols, so the
             # decoded request is hardly larger than its frame.
             self._release_slot()
+        return await self._call_handler(request)
+
+    async def _handle_decoded(self, request: Any, size: int) -> Any:
+        self._dispatcher.attach_quotas(self._entry, self.context, size, self._dispatcher.monotonic_ns())
+        return await self._call_handler(request)
+
+    async def _call_handler(self, request: Any) -> Any:
+        entry, context = self._entry, self.context
         context.continues_after_disconnect = False
         result = entry.route.handler(request, context)
         if not hasattr(result, "__await__"):
@@ -330,6 +357,23 @@ class _DispatchedRequest(PendingRequest):
         self.finish(outcome)
 
 
+def _start_listing(
+    pending: _DispatchedRequest, request: Any, size: int, slots: asyncio.Semaphore
+) -> list[Any] | PendingRequest:
+    """Handle a listing, without a task if a slot is free and the result is small. May raise CloseConnection."""
+    handler = pending.handle_listing(request, size, slots)
+    if slots.locked():  # only a task may wait for a slot, so that cancelling it also ends the wait
+        pending.handler = handler
+        return pending
+    is_done, continuation = start_inline(handler)
+    if not is_done:
+        pending.handler = continuation
+    outcome = pending.outcome
+    if isinstance(outcome, Exception):
+        raise CloseConnection(str(outcome))
+    return pending if outcome is None else outcome
+
+
 class RequestDispatcher:
     """Routes request frames to their handlers and encodes the responses.
 
@@ -397,13 +441,17 @@ class RequestDispatcher:
             raise
         except OSError as import_failure:  # the codec is imported on first use, which needs a file descriptor
             raise entry.record_failure(import_failure, context) from import_failure
-        self._attach_quotas(entry, context, len(frame), started_ns)
+        if entry.listing_slots is not None:
+            pending = _DispatchedRequest(entry, context, started_ns, self)
+            return _start_listing(pending, request, len(frame), entry.listing_slots)
+        self.attach_quotas(entry, context, len(frame), started_ns)
         try:
             return self._run_handler(entry, request, context, started_ns)
         except Exception as failure:
             raise entry.record_failure(failure, context) from failure
 
-    def _attach_quotas(self, entry: _RouteEntry, context: RequestContext, size: int, started_ns: int) -> None:
+    def attach_quotas(self, entry: _RouteEntry, context: RequestContext, size: int, started_ns: int) -> None:
+        """Start recording a request's quota usage, if its client has a quota."""
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
             context.request_quotas = self._quotas.create_request_quotas(
                 context.principal, context.client_id, size, started_ns
@@ -423,7 +471,7 @@ class RequestDispatcher:
         if isinstance(request, ProtocolError):
             entry.stats.malformed_count += 1
             raise CloseConnection(str(request))
-        self._attach_quotas(entry, context, len(frame), started_ns)
+        self.attach_quotas(entry, context, len(frame), started_ns)
         return request
 
     def _run_handler(

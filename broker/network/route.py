@@ -143,6 +143,8 @@ class Route:
             advertised.
         is_quota_exempt: True for inter-broker requests, which are never throttled.
         is_pipelined: Whether a connection may process further requests of this API while a response is delayed.
+        is_listing: Whether a small request can make the handler list state of any size, such as all groups. The
+            dispatcher then limits how many requests of this API run at a time.
     """
 
     api_key: ApiKey
@@ -153,6 +155,7 @@ class Route:
     reject_below_version: int = -1
     is_quota_exempt: bool = False
     is_pipelined: bool = False
+    is_listing: bool = False
 
     @property
     def min_accepted_version(self) -> int:

@@ -105,7 +105,7 @@ class DescribeConfigsApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.DESCRIBE_CONFIGS, 1, 4, self.describe_configs),
-            Route(ApiKey.LIST_CONFIG_RESOURCES, 0, 1, self.list_config_resources),
+            Route(ApiKey.LIST_CONFIG_RESOURCES, 0, 1, self.list_config_resources, is_listing=True),
         )
 
     async def describe_configs(

@@ -151,7 +151,7 @@ class DescribeLogDirsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs),)
+        return (Route(ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs, is_listing=True),)
 
     async def describe_log_dirs(
         self, request: DescribeLogDirsRequest, context: RequestContext

@@ -67,7 +67,7 @@ class ClientQuotasApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_CLIENT_QUOTAS, 0, 1, self.describe_client_quotas),
+            Route(ApiKey.DESCRIBE_CLIENT_QUOTAS, 0, 1, self.describe_client_quotas, is_listing=True),
             Route(ApiKey.ALTER_CLIENT_QUOTAS, 0, 1, self.alter_client_quotas),
         )
 

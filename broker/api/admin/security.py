@@ -90,7 +90,7 @@ class ScramCredentialsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, 0, 0, self.describe_user_scram_credentials),
+            Route(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, 0, 0, self.describe_user_scram_credentials, is_listing=True),
             Route(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, 0, 0, self.alter_user_scram_credentials),
         )
 
@@ -208,7 +208,7 @@ class AclsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls),
+            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls, is_listing=True),
             Route(ApiKey.CREATE_ACLS, 1, 3, self.create_acls),
             Route(ApiKey.DELETE_ACLS, 1, 3, self.delete_acls),
         )

@@ -50,7 +50,7 @@ class GroupAdminApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups),
-            Route(ApiKey.LIST_GROUPS, 0, 5, self.list_groups),
+            Route(ApiKey.LIST_GROUPS, 0, 5, self.list_groups, is_listing=True),
             Route(ApiKey.DELETE_GROUPS, 0, 2, self.delete_groups),
         )
 

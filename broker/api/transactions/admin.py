@@ -78,7 +78,7 @@ class TransactionAdminApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.DESCRIBE_TRANSACTIONS, 0, 0, self.describe_transactions),
-            Route(ApiKey.LIST_TRANSACTIONS, 0, 2, self.list_transactions),
+            Route(ApiKey.LIST_TRANSACTIONS, 0, 2, self.list_transactions, is_listing=True),
         )
 
     async def describe_transactions(

@@ -436,6 +436,44 @@ async def test_unfinished_responses_are_limited(harness: DispatcherHarness) -> N
         assert is_abandoned or all(len(pending.outcome[0]) > 4_500_000 for pending in accepted)
 
 
+async def test_listings_hold_a_slot_until_their_response_is_encoded() -> None:
+    harness = DispatcherHarness(is_listing=True)
+    assert harness.get_response(LIST_GROUPS_V0) == DispatcherHarness().get_response(LIST_GROUPS_V0)
+    harness.requests.clear()
+    requests: list[Any] = []
+    unfinished_counts = []
+
+    def list_groups() -> ListGroupsResponse:
+        unfinished_counts.append(len(harness.requests) - sum(pending.outcome is not None for pending in requests))
+        return ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 10)
+
+    harness.make_response = list_groups
+    requests.extend(run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(10))
+    await asyncio.gather(*(pending.handler for pending in requests if pending.handler is not None))
+    await harness.dispatcher.tasks.join()
+    assert max(unfinished_counts) == MAX_LARGE_REQUESTS
+    assert all(len(pending.outcome[0]) > 300_000 for pending in requests)
+
+
+async def test_failed_and_cancelled_listings_free_their_slots() -> None:
+    harness = DispatcherHarness(is_listing=True)
+    harness.make_response = _raise
+    for _ in range(MAX_LARGE_REQUESTS + 1):
+        with pytest.raises(CloseConnection):
+            harness.run(LIST_GROUPS_V0)
+    harness.make_response = ListGroupsResponse
+    tasks = []
+    for _ in range(MAX_LARGE_REQUESTS + 2):
+        harness.gate = asyncio.get_running_loop().create_future()
+        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, LIST_GROUPS_V0).handler))
+    await asyncio.sleep(0)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    harness.gate = None
+    assert isinstance(harness.run(LIST_GROUPS_V0), list)
+
+
 async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harness: DispatcherHarness) -> None:
     rebalanced, handled = asyncio.Event(), []
 
