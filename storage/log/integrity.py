@@ -135,10 +135,11 @@ class SegmentCheck:
                 txns = checker
                 yield True
         next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
+        has_lost_abort = has_abort_in(stored, next_offset, self._end_offset)
         if self._state.config.is_compact:
-            is_gap_damage = self._expects_no_gap and has_abort_in(stored, next_offset, self._end_offset)
+            is_gap_damage = self._expects_no_gap and has_lost_abort
         else:
-            is_gap_damage = self._expects_no_gap or not self._has_valid_indexes
+            is_gap_damage = self._expects_no_gap or has_lost_abort or not self._has_valid_indexes
         if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
         if any(_is_loss(damage) for damage in self._damage):

@@ -135,6 +135,8 @@ class SegmentRecovery:
         was_damaged = segment.base_offset in self._evidence.damaged_segments
         is_flushed = self._is_flushed or gap.first_offset < self._evidence.flushed_offset
         rolled_offsets = [offset for offset in state.roll_markers if segment.base_offset < offset <= end_offset]
+        if segment.base_offset < self._evidence.cleaner_offset:
+            rolled_offsets = []  # Kafka's cleaner leaves the markers of the segments that it rewrites
         is_short = max(rolled_offsets, default=0) > gap.first_offset
         if rolled_offsets and not is_short and not was_damaged:
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -190,6 +191,22 @@ def test_broker_serves_a_repaired_directory(
             values = [record.value for record in read_committed(client, "events", LOG_START_OFFSET)]
         assert (b"aborted" in values, b"committed" in values, values[-1]) == (False, True, b"next")
     assert not broker.logged_errors()
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_roll_marker_reports_a_loss_unless_kafka_compacted_the_segment(
+    images: dict[str, Image], is_compacted: bool, tmp_path: Path
+) -> None:
+    image = {name: content for name, content in images["clean"].items() if not name.endswith(".txnindex")}
+    (name, position, batch), _ = next(
+        (last, first) for last, first in pairwise(locate_batches(image, EVENTS)) if last[0] != first[0]
+    )
+    image[name] = image[name][:position]
+    image[f"{EVENTS}/{batch.next_offset:020}.unflushed"] = b""
+    image["cleaner-offset-checkpoint"] = b"0\n1\nevents 0 %d\n" % (batch.next_offset if is_compacted else 0)
+    _, changes = repair(write_image(tmp_path / "data", image))
+    lost = set() if is_compacted else set(range(batch.base_offset, batch.next_offset))
+    assert reported_offsets(changes, "lost", EVENTS) == lost
 
 
 def test_offsets_of_a_destroyed_dense_batch_are_not_reused(images: dict[str, Image], tmp_path: Path) -> None:

@@ -141,11 +141,11 @@ class LogRepair:
             else:
                 self._damage.append(item)
         end_offset = self._find_end_offset() if next_base_offset is None else next_base_offset
+        is_short = any(self.end_offset < offset <= end_offset for offset in self._roll_markers)
         is_loss = (  # compaction cannot explain offsets that are missing at the end of this segment
             next_base_offset is None
-            or (base_offset in self._marked_segments and base_offset >= self._cleaner_offset)
+            or ((is_short or base_offset in self._marked_segments) and base_offset >= self._cleaner_offset)
             or any(self.end_offset <= txn.last_offset < end_offset for txn in self._indexed_aborts)
-            or any(self.end_offset < offset <= end_offset for offset in self._roll_markers)
         )
         self._close_gap(log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_loss=is_loss)
         if next_base_offset is None:

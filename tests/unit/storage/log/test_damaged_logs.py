@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import CleanerConfig, LogConfig
+from odradek.protocol.records.builder import build_batch
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
@@ -552,6 +553,36 @@ def test_roll_marker_that_a_flush_left_is_removed_by_the_next_one(open_log, fs, 
     append(log)
     log.flush()
     assert not list(Path(log.path).glob("*.unflushed"))
+
+
+def test_check_finds_a_lost_abort_marker_that_only_the_transaction_index_shows(open_log, file):
+    log = open_log()
+    write_across_segments(log)  # all timestamps are equal, so the time index still matches
+    log.close()
+    file(1).write_bytes(file(1).read_bytes()[:-78])
+    log = open_log(clean=True, recovery_point=5, high_watermark=5)
+    assert [aborted_at(log, offset) for offset in (0, 1, 3)] == [[(8, 0)], [(8, 0)], []]
+    assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(2, 3)]
+
+
+@pytest.mark.parametrize("recovery_point", [0, 4])
+def test_roll_marker_of_a_segment_that_kafka_compacted_is_ignored(open_log, file, fs, clock, recovery_point):
+    config = COMPACT | {"segment_bytes": 2 * SIZE}
+    log = open_log(**config)
+    fields = {"producer_id": 8, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
+    log.append(bytearray(build_batch([(b"t", b"v", (), NOW)], **fields)), leader_epoch=0)
+    append(log)
+    append_marker(log, 8, is_abort=False)
+    append(log)
+    log.roll()
+    compact(log, fs, clock)
+    content = read_all(log)
+    assert (read_base_offsets(log), file(2).exists()) == ([0, 2, 3], True)
+    log.close_without_flush()
+    file(2, "unflushed").touch()  # Kafka's cleaner does not remove it
+    file(0, "index").unlink()
+    log = open_log(recovery_point=recovery_point, high_watermark=4, cleaner_offset=4, **config)
+    assert (read_all(log), saved(log), log.damaged_ranges()) == (content, b"", [])
 
 
 def test_replicated_gap_in_a_transaction_is_no_damage(open_log):
