@@ -33,7 +33,7 @@ STARTUP_EFFECTS: dict[str, str] = {
     "record-decode": "replay of this topic fails or skips the record",
     "producer-sequence": f"{_NOT_CHECKED}; the producer's records are duplicated or missing",
     "producer-epoch": f"{_NOT_CHECKED}; the log contains writes from a fenced producer",
-    "unused-space": "the trailing zeros are removed",
+    "unused-space": "the trailing zeros are removed, unless they replace flushed records",
     # Segments.
     "segment-gap": f"{_NOT_CHECKED}; the records are lost, unless they had not been flushed before a crash",
     "segment-overlap": f"{_NOT_CHECKED}; lookups return either of two batches with the same offset",
@@ -56,13 +56,16 @@ STARTUP_EFFECTS: dict[str, str] = {
     "leader-epochs": f"{_NOT_CHECKED}; ignored if malformed",
     "partition-metadata": "the log is rejected or marked as stray",
     "checkpoint": "ignored; every log of the directory is recovered",
-    "checkpoint-offset": "corrected to match the log",
+    "checkpoint-offset": (
+        "corrected to match the log, unless flushed records are missing; in that case the partition is reported as "
+        "damaged and needs `odradek repair`"
+    ),
     "checkpoint-unknown": "omitted from the next checkpoint",
     # Directories. "identity" means that meta.properties is missing, corrupt or inconsistent.
     "identity": "the broker does not start",
     "repair-interrupted": "the broker does not start",
     "duplicate-log": "the broker does not start, or stops using one of the copies",
-    "missing-log": "an empty log is created",
+    "missing-log": "an empty log is created, and its offsets start again at 0",
     "stray-log": "marked as stray",
     "metadata-snapshot": "the broker does not start, or uses an older snapshot",
     "quorum-state": "the broker does not start",
