@@ -309,7 +309,7 @@ class MetadataApi:
         return (
             Route(ApiKey.METADATA, 0, 13, self.metadata),
             Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster),
-            Route(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, 0, self.describe_topic_partitions),
+            Route(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, 0, self.describe_topic_partitions, is_listing=True),
         )
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:

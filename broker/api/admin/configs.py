@@ -104,7 +104,7 @@ class DescribeConfigsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_CONFIGS, 1, 4, self.describe_configs),
+            Route(ApiKey.DESCRIBE_CONFIGS, 1, 4, self.describe_configs, is_listing=True),
             Route(ApiKey.LIST_CONFIG_RESOURCES, 0, 1, self.list_config_resources, is_listing=True),
         )
 

@@ -49,7 +49,7 @@ class GroupAdminApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups),
+            Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups, is_listing=True),
             Route(ApiKey.LIST_GROUPS, 0, 5, self.list_groups, is_listing=True),
             Route(ApiKey.DELETE_GROUPS, 0, 2, self.delete_groups),
         )

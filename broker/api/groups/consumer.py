@@ -80,7 +80,7 @@ class ConsumerGroupApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.CONSUMER_GROUP_HEARTBEAT, 0, 1, self.consumer_group_heartbeat),
-            Route(ApiKey.CONSUMER_GROUP_DESCRIBE, 0, 1, self.consumer_group_describe),
+            Route(ApiKey.CONSUMER_GROUP_DESCRIBE, 0, 1, self.consumer_group_describe, is_listing=True),
         )
 
     # -- heartbeat --------------------------------------------------------------------------------------------------

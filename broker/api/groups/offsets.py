@@ -140,7 +140,7 @@ class GroupOffsetsApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit),
-            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch, is_listing=True),
+            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch),
         )
 
     # -- commit -----------------------------------------------------------------------------------------------------

@@ -77,7 +77,7 @@ class TransactionAdminApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_TRANSACTIONS, 0, 0, self.describe_transactions),
+            Route(ApiKey.DESCRIBE_TRANSACTIONS, 0, 0, self.describe_transactions, is_listing=True),
             Route(ApiKey.LIST_TRANSACTIONS, 0, 2, self.list_transactions, is_listing=True),
         )
 
@@ -147,7 +147,7 @@ class PartitionTransactionsApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self.write_txn_markers, is_quota_exempt=True),
-            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers),
+            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers, is_listing=True),
         )
 
     # --- producers ---
