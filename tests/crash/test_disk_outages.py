@@ -181,6 +181,24 @@ def test_offset_commits_do_not_queue_behind_hung_disk(harness: DiskFaultHarness)
     assert offsets.fetch_committed(harness.client, "group", TOPIC)[0] == 2
 
 
+def test_offset_fetches_that_wait_for_hung_disk_do_not_delay_others(harness: DiskFaultHarness) -> None:
+    harness.start({STALL_TIMEOUT: "600000", "offsets.topic.num.partitions": "1"})
+    log_dirs.move(harness.client, harness.bad, "__consumer_offsets")
+    offsets.commit(harness.client, "group", TOPIC, 1)
+    commit = [{"name": TOPIC, "partitions": [{"partition_index": 0, "committed_offset": 2}]}]
+    fetch = {"group_id": "group", "topics": [{"name": TOPIC, "partition_indexes": [0]}]}
+    harness.disk.freeze()
+    with connections((harness.broker.host, harness.broker.port), 30) as (committer, *consumers):
+        committer.send("offset_commit", 8, group_id="group", topics=commit)
+        harness.client.request("api_versions", 0)  # the broker reads the earlier request first
+        for consumer in consumers:
+            consumer.send("offset_fetch", 7, require_stable=True, **fetch)
+        harness.client.request("api_versions", 0)
+        [topic] = harness.client.request("offset_fetch", 7, require_stable=False, **fetch).topics
+        assert topic.partitions[0].committed_offset == 1
+        harness.disk.thaw()
+
+
 def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> None:
     writer = harness.start_filled(BUSY_BACKGROUND, count=20, segment_bytes=str(MIB))[0]
     harness.disk.fill()
