@@ -123,6 +123,7 @@ class LogDirLoader:
         self.log_start_offsets: Mapping[TopicPartition, int] = {}
         self.high_watermarks: Mapping[TopicPartition, int] = {}
         self.cleaner_offsets: Mapping[TopicPartition, int] = {}
+        self.missing_logs: set[TopicPartition] = set()  # had records, but have no directory, not even a renamed one
         # Set by LogManager if a checkpointed recovery point exceeds the end offset of its log.
         self.has_stale_recovery_points = False
         # Updated by run_worker.
@@ -195,6 +196,7 @@ class LogDirLoader:
     def _find_logs(self) -> list[LogToLoad]:
         """List the directory's current and future logs, warning about unrecognized subdirectories."""
         names = [entry.name for entry in self._fs.list_dir(self.log_dir.path) if entry.is_dir]
+        self.missing_logs = {tp for tp, offset in self.recovery_points.items() if offset > 0}
         return [
             log_to_load
             for name in names
@@ -207,7 +209,10 @@ class LogDirLoader:
         parsed = parse_partition_dir(name)
         if parsed is None:
             logger.warning("ignoring non-partition directory dir=%s", path)
-        elif parsed.suffix == DELETE_DIR_SUFFIX:
+            return None
+        if parsed.tp is not None:
+            self.missing_logs.discard(parsed.tp)
+        if parsed.suffix == DELETE_DIR_SUFFIX:
             self.paths_to_delete.append(path)
         elif parsed.suffix == STRAY_DIR_SUFFIX:
             logger.warning("ignoring stray log dir=%s", path)
@@ -279,6 +284,7 @@ class LogDirLoader:
     def drop_log_references(self) -> None:
         """Drop the references to the loaded logs, keeping the statistics."""
         self.logs_to_load = ()
+        self.missing_logs = set(self.missing_logs)  # releases the space of the removed entries
 
     def first_failure(self) -> StorageError | None:
         """Return the error that stopped loading, or None."""

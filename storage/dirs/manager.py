@@ -46,6 +46,7 @@ from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import (
     CorruptCheckpoint,
+    CorruptRecord,
     InconsistentTopicId,
     NoSpaceForRecovery,
     StorageError,
@@ -437,9 +438,19 @@ class LogManager:
             directory_id: The directory that the metadata assigns to it.
 
         Raises:
-            StorageFailure: The data may be in a future log, an offline directory or an unconfigured directory.
+            StorageFailure: The data may be in a future log, an offline directory or an unconfigured directory. Or the
+                log had records and its directory was removed; an empty one then marks the log as damaged.
+            OSError: That directory could not be created.
         """
         self._dir_selector.ensure_safe_to_recreate(tp, directory_id)
+        for loader in self.loaders:
+            if tp in loader.missing_logs:
+                loader.missing_logs.remove(tp)
+                missing = LogToLoad(os.path.join(loader.log_dir.path, partition_dir_name(tp)), tp, is_future=False)
+                missing.corruption = CorruptRecord(f"the partition directory is missing: path={missing.path}")
+                self._register_offline_log(missing, loader)
+                self._fs.make_dirs(missing.path)
+                raise StorageFailure(str(missing.corruption))
 
     def create(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import closing, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -67,14 +68,20 @@ def test_dry_run_lists_the_changes_and_a_second_repair_makes_none(damaged: Image
     assert read_image(root) == repaired
 
 
+@pytest.mark.parametrize("has_directory", [True, False])
 @pytest.mark.parametrize("shutdown", ["clean", "unclean"])
 def test_log_without_segments_is_offline_until_repaired(
-    images: dict[str, Image], shutdown: str, tmp_path: Path
+    images: dict[str, Image], shutdown: str, has_directory: bool, tmp_path: Path
 ) -> None:
     image, end = images[shutdown], end_offset(log_batches(images[shutdown], EVENTS))
     broker = BrokerProcess(tmp_path, PROPERTIES)
     root = write_image(broker.data_directory, {name: image[name] for name in image if f"{EVENTS}/0" not in name})
     with closing(broker):
+        if not has_directory:
+            shutil.rmtree(root / EVENTS)
+            broker.start()
+            assert "partition offline" in broker.log_text()
+            broker.stop()
         for _ in range(2):
             broker.start()
             assert "log is damaged and stays offline" in broker.log_text()
