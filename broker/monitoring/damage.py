@@ -25,7 +25,7 @@ def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartit
 
 
 def describe_storage_problems(components: MonitoredComponents) -> list[str]:
-    """Return sentences that name the unavailable log directories and damaged partitions in `components`."""
+    """Return sentences that name the unavailable log directories and partitions in `components`."""
     problems = [
         str(log_dir.disk.unavailable_error()) if log_dir.is_online else f"Log directory {log_dir.path} is offline."
         for log_dir in components.log_manager.dirs
@@ -36,4 +36,6 @@ def describe_storage_problems(components: MonitoredComponents) -> list[str]:
         names = ", ".join(map(str, damaged[:MAX_NAMED_PARTITIONS]))
         unnamed_count = len(damaged) - MAX_NAMED_PARTITIONS
         problems.append(f"Damaged partitions: {names}{f' and {unnamed_count} more' if unnamed_count > 0 else ''}.")
+    if not problems and (offline_count := components.partitions.offline_count):
+        problems.append(f"Offline partitions: {offline_count}.")
     return problems
