@@ -53,7 +53,7 @@ SLOT_LEASE_S: Final = 10.0
 SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
 _REBALANCE_APIS: Final = (ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP)
-"""These have their own slots: a rebalance has a deadline, and a SyncGroup can wait for its whole lease at no cost."""
+"""These have their own slots, because a rebalance has a deadline, and need them only to be decoded."""
 
 
 class _Backlog:
@@ -247,9 +247,8 @@ class _DispatchedRequest(PendingRequest):
     async def _decode_and_handle(self, frame: memoryview, position: int) -> Any:
         entry, context = self._entry, self.context
         request = await self._dispatcher.decode_large(entry, frame, position, context)
-        if entry.api_key == ApiKey.JOIN_GROUP:
-            # Its rebalance waits for the other members, whose requests need the slot. It keeps few protocols, so the
-            # decoded request is hardly larger than its frame.
+        if entry.api_key in _REBALANCE_APIS:
+            # It waits for other members, whose requests need the slot, and keeps few of its elements meanwhile.
             self._release_slot()
         return await self._call_handler(request)
 

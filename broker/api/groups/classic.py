@@ -92,6 +92,7 @@ class ClassicGroupApi:
             protocol_name=request.protocol_name,
             assignments={entry.member_id: entry.assignment for entry in request.assignments},
         )
+        request.assignments = []  # no limit covers them while the request waits
         try:
             result = await self._coordinator.sync(sync_request)
         except CoordinatorError as exc:

@@ -501,6 +501,7 @@ class ClassicGroupManager:
             self._rebalancer.mark_synced(group, member.member_id)
             if group.leader_id == member.member_id:
                 return self._store_assignment(group, request)
+            request.assignments.clear()  # a follower's are ignored, and would take memory until the leader responds
         return CoordinatorResult(None)
 
     def _validate_sync(self, group: ClassicGroup, request: SyncRequest) -> ClassicGroupMember:

@@ -63,7 +63,7 @@ class SyncRequest(NamedTuple):
     group_instance_id: str | None
     protocol_type: str | None
     protocol_name: str | None
-    assignments: Mapping[str, bytes]
+    assignments: dict[str, bytes]
 
 
 class SyncResult(NamedTuple):

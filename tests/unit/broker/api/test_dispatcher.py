@@ -495,17 +495,22 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
     await handlers
 
 
-async def test_large_join_requests_do_not_wait_for_each_other(harness: DispatcherHarness) -> None:
+@pytest.mark.parametrize("api_key", [ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP])
+async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: DispatcherHarness, api_key: ApiKey) -> None:
     member_count = 5 * MAX_LARGE_REQUESTS
     rebalance = asyncio.Barrier(member_count)
 
     async def join(request: Any, context: RequestContext) -> None:
         await rebalance.wait()
 
-    routes = {key: Route(key, 0, 4, join) for key in (ApiKey.JOIN_GROUP, ApiKey.API_VERSIONS)}
+    routes = {key: Route(key, 0, 4, join) for key in (api_key, ApiKey.API_VERSIONS)}
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0)
-    subscription = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
-    frame = to_frame(build_request(JoinGroupRequest, {("protocols",): 1}, str, metadata=subscription), 4)[4:]
+    data = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
+    if api_key is ApiKey.JOIN_GROUP:
+        request = build_request(JoinGroupRequest, {("protocols",): 1}, str, metadata=data)
+    else:
+        request = build_request(SyncGroupRequest, {("assignments",): 1}, str, assignment=data)
+    frame = to_frame(request, 4)[4:]
     requests = [run_on_new_connection(harness, frame) for _ in range(member_count)]
     async with asyncio.timeout(30):  # shorter than the leases that the last member would have to wait for
         await asyncio.gather(*(request.handler for request in requests))
