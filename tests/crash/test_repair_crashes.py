@@ -80,7 +80,7 @@ def test_log_without_segments_is_offline_until_repaired(
         if not has_directory:
             shutil.rmtree(root / EVENTS)
             broker.start()
-            assert "partition offline" in broker.log_text()
+            assert EVENTS in broker.http_get("/healthz")
             broker.stop()
         for _ in range(2):
             broker.start()

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support import batches
+from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
@@ -85,6 +85,18 @@ def test_flipped_bit_costs_one_batch(broker, shutdown):
     detail = f"path={path} position={positions[100]} bytes={positions[1]} offsets=100-100"
     assert any(detail in line for line in broker.logged_errors())
     assert_reported(broker, "t", detail)
+
+
+def test_consume_prints_the_records_before_undetected_damage(broker):
+    with start(broker) as client:
+        client.create_topic("t")
+        for value in "abc":
+            client.append("t", batches.from_values(value))
+        path, positions = active_segment(broker, "t")
+        flip_bits(path, positions[2] - 2)
+        result = cli.run_unchecked("consume", "--topic", "t", "--from-beginning", bootstrap=broker.bootstrap)
+    assert (result.code, result.out) == (1, "a\n")
+    assert "offset 1" in result.err
 
 
 @pytest.mark.parametrize("has_valid_crc", [False, True])

@@ -177,16 +177,17 @@ def _parse_partition_data(
         for batch_position, header in iter_batches(partition_data.records):
             if not has_valid_crc(partition_data.records, batch_position, header):
                 raise RecordsError(f"CRC mismatch in batch at offset {header.base_offset}")
-            next_offset = max(next_offset, header.next_offset)
             if not batch_filter.should_skip(header, partition_data.records, batch_position):
                 timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
-                records += (
+                records += [
                     ConsumerRecord(partition, record, timestamp_type, epoch)
                     for record in iter_records(partition_data.records, batch_position, header, max_size=2**31 - 1)
                     if record.offset >= fetch_offset
-                )
+                ]
+            next_offset = max(next_offset, header.next_offset)
     except RecordsError as error:
-        raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
+        if not records:  # otherwise the next fetch starts at this batch and reports it
+            raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
     return CompletedFetch(partition, records, next_offset, 0)
 
 
