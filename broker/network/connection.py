@@ -57,6 +57,8 @@ MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 """Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
+SMALL_REQUEST_BYTES: Final = 1024
+"""A request up to this size has few elements, and starts immediately even if others have overrun their slices."""
 _MAX_POLLED_WHILE_QUEUED: Final = 4
 """While the run queue is this short, ignoring a readable socket is cheaper than unregistering it."""
 _API_KEY_BYTES: Final = 2
@@ -417,11 +419,16 @@ class Connection:
                     else:
                         self._is_waiting_for_memory = is_buffer_full
                 break
-            if position and resources.monotonic_ns() >= time_slice_end_ns:
+            is_small = size <= SMALL_REQUEST_BYTES
+            if (position and resources.monotonic_ns() >= time_slice_end_ns) or (
+                not is_small and buffer is resources.shared_buffer and resources.run_queue.is_overrun
+            ):
                 self._schedule_resume()
                 break
             position = start + size
             self._process_frame(buffer[start:position], time_slice_end_ns)
+            if not is_small:
+                resources.run_queue.record_overrun(resources.monotonic_ns() - time_slice_end_ns)
         self._is_buffer_full = end - position >= threshold
         if position == end or self.closed:
             if self._buffered_bytes:

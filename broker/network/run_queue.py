@@ -10,9 +10,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from time import monotonic_ns
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from odradek.broker.network.route import TIME_SLICE_NS
+
+MAX_OVERRUN_NS: Final = 10_000_000
+"""Time per event loop iteration for requests that overrun their slice. Further expensive ones start in the queue."""
 
 
 class RunQueue:
@@ -30,9 +34,25 @@ class RunQueue:
         self._callbacks: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
         self._scheduled_at_ns = 0
+        self._overrun_ns = 0
 
     def __len__(self) -> int:
         return len(self._callbacks)
+
+    @property
+    def is_overrun(self) -> bool:
+        """Whether requests that may be expensive must wait for a turn instead of starting in this iteration."""
+        return self._overrun_ns >= MAX_OVERRUN_NS
+
+    def record_overrun(self, overrun_ns: int) -> None:
+        """Count a time slice towards MAX_OVERRUN_NS if it ended `overrun_ns` > 0 nanoseconds late."""
+        if overrun_ns > 0:
+            if not self._overrun_ns:
+                asyncio.get_running_loop().call_soon(self._reset_overrun)
+            self._overrun_ns += TIME_SLICE_NS + overrun_ns
+
+    def _reset_overrun(self) -> None:
+        self._overrun_ns = 0
 
     def add(self, callback: Callable[[], None]) -> None:
         """Run `callback`, which should take about one time slice, in a later event loop iteration."""

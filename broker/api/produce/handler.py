@@ -77,8 +77,6 @@ MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
 MIN_OFFLOADED_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
-MAX_OVERRUN_NS: Final = 10_000_000
-"""Time per event loop iteration for slices that decompression overruns. Further compressed requests are then queued."""
 
 BATCHES_PER_STEP: Final = 2048
 """A request with more batches yields to the event loop while its partitions are resolved and verified."""
@@ -164,7 +162,6 @@ class ProduceApi:
         self._internal_topics = internal_topics
         self._now_ms = clock.now_ms
         self._monotonic_ns = clock.monotonic_ns
-        self._overrun_ns = 0
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
 
@@ -187,9 +184,7 @@ class ProduceApi:
         progress = _Progress(call, context, self._resolve_partitions(call, context, call.batches))
         if call.transactional_id is not None:
             self._plan_verification(progress)
-        if progress.wait is None and (
-            self._overrun_ns < MAX_OVERRUN_NS or not any(map(_is_compressed, progress.appends))
-        ):
+        if progress.wait is None and not (self._run_queue.is_overrun and any(map(_is_compressed, progress.appends))):
             self._advance(progress)
         if progress.wait is None and progress.position == len(progress.appends):
             return self._finish(progress)
@@ -253,17 +248,8 @@ class ProduceApi:
             or append.validation.header.attributes & CODEC_MASK
             or append.validation.buffer is not None
         ):
-            self._record_overrun(self._monotonic_ns() - context.time_slice_end_ns)
+            self._run_queue.record_overrun(self._monotonic_ns() - context.time_slice_end_ns)
         return position > progress.position
-
-    def _record_overrun(self, overrun_ns: int) -> None:
-        if overrun_ns > 0:
-            if not self._overrun_ns:
-                asyncio.get_running_loop().call_soon(self._reset_overrun)
-            self._overrun_ns += TIME_SLICE_NS + overrun_ns
-
-    def _reset_overrun(self) -> None:
-        self._overrun_ns = 0
 
     def _run_time_slice(self, progress: _Progress) -> bool:
         progress.context.time_slice_end_ns = self._monotonic_ns() + TIME_SLICE_NS

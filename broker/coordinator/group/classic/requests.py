@@ -3,7 +3,7 @@
 The API layer converts every wire version to these types.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import NamedTuple
 
 from odradek.protocol.errors import ErrorCode

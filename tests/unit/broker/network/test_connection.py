@@ -10,12 +10,14 @@ import struct
 import tempfile
 import termios
 from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from odradek.broker.network.connection import (
     LARGE_FRAME_THRESHOLD_BYTES,
+    SMALL_REQUEST_BYTES,
     CloseConnection,
     Connection,
     ConnectionResources,
@@ -23,6 +25,7 @@ from odradek.broker.network.connection import (
 )
 from odradek.broker.network.memory import POOLED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
 
@@ -214,6 +217,21 @@ async def test_slow_pipelined_requests_yield_to_event_loop(
     await peer.send(b"".join(frames))
     assert await peer.receive(7 * 200) == b"".join(frames)
     assert peer.echo.first_iteration_counts == [in_first_iteration]
+
+
+async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
+    peer.echo.request_ns = MAX_OVERRUN_NS
+    payloads = [b"%d" % number * 2 * SMALL_REQUEST_BYTES for number in range(8)] + [b"small"]
+    with ExitStack() as stack:
+        for number, payload in enumerate(payloads):
+            client, server = map(stack.enter_context, socket.socketpair())
+            client.sendall(frame(payload))
+            connection = Connection(peer.shared, server, LISTENER, "127.0.0.1", number)
+            stack.callback(connection.close)
+            connection.start()
+        await peer.wait_until(lambda: len(peer.echo.seen) == len(payloads))
+    assert sorted(peer.echo.seen) == payloads
+    assert peer.echo.seen.index(b"small") <= 1
 
 
 async def test_pending_request_blocks_later_requests(peer: Peer) -> None:

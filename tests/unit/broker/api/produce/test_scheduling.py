@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_OVERRUN_NS, MAX_RECOMPRESSED_BYTES
+from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_RECOMPRESSED_BYTES
 from odradek.broker.network.connection import SHARED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
