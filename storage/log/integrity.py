@@ -19,6 +19,7 @@ from typing import Final
 from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.state import LogState
 from odradek.storage.log.txn_rescan import TxnRescan, create_txn_checker
+from odradek.storage.producers.snapshot import find_ended_txns
 from odradek.storage.segment.damage import (
     MAX_EPOCH,
     MISSING_BATCHES,
@@ -34,6 +35,7 @@ from odradek.storage.segment.quarantine import mark_damaged, quarantine
 from odradek.storage.segment.scan import IndexBuilder, SegmentScan
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.segment.snapshots import LogSnapshot
+from odradek.storage.segment.txn_check import TxnIndexChecker
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
 from odradek.storage.stats import LoadProgress
 
@@ -60,6 +62,7 @@ class SegmentCheck:
         self._snapshot = LogSnapshot(state, [segment])
         self._log = LogFile(state.fs, segment.log.path, segment.log.size)
         self._end_offset = min(state.segment_end_offset(segment), segment.base_offset + MAX_RELATIVE_OFFSET + 1)
+        self._log_start_offset = state.offsets.log_start_offset
         self._expects_no_gap = expects_no_gap or bool(segment.damage)
         self._index_builder = self._create_index_builder()
         previous = state.segments.floor(segment.base_offset - 1)
@@ -140,6 +143,13 @@ class SegmentCheck:
             is_gap_damage = self._expects_no_gap and has_lost_abort
         else:
             is_gap_damage = self._expects_no_gap or has_lost_abort or not self._has_valid_indexes
+        lost_txns: dict[int, int] = {}
+        yield from self._find_lost_txns(txns, next_offset, lost_txns)
+        indexed_ids = {txn.producer_id for txn in decode_aborted_txns(stored) if txn.last_offset >= next_offset}
+        for producer_id, first_offset in lost_txns.items():
+            is_gap_damage = True
+            if producer_id not in indexed_ids:  # the entry may have been lost together with a whole segment
+                txns.abort_without_marker(producer_id, first_offset, self._end_offset - 1)
         if is_gap_damage and next_offset < self._end_offset:
             on_damage(DamagedRange(self._log.size, 0, next_offset, self._end_offset, MISSING_BATCHES))
         if any(_is_loss(damage) for damage in self._damage):
@@ -149,6 +159,17 @@ class SegmentCheck:
             self._new_txn_index = content
             writes.append(partial(self._state.fs.write_file, self._new_txn_index_path, content))
         self._writes.extend(writes)
+
+    def _find_lost_txns(self, txns: TxnIndexChecker, next_offset: int, lost_txns: dict[int, int]) -> Iterator[bool]:
+        """Fill in the first offset by producer ID of each transaction whose marker is missing after the segment."""
+        ongoing = txns.first_offsets()
+        ended_ids = find_ended_txns(self._state.fs, self._snapshot.path, ongoing, next_offset, self._end_offset)
+        if ended_ids and self._end_offset > self._log_start_offset:
+            self._rescan.is_started = True
+            yield True
+            remaining: dict[int, int] = {}
+            yield from self._rescan.find_open_records(min([ongoing[key] for key in ended_ids]), remaining)
+            lost_txns.update({key: max(offset, ongoing[key]) for key, offset in remaining.items() if key in ended_ids})
 
     def _restore(self, damage: DamagedRange, scanned: bytes) -> None:
         # The bytes differ if another check has restored them, or if compaction has just replaced the file.

@@ -62,13 +62,50 @@ class TxnRescan:
         self._fs, self._directory = state.fs, state.path
         self._open_txns = () if previous is None else previous.open_txns
         self._sources = [(source, source.log.path, source.log.size) for source in segments]  # newest first
+        if self._open_txns:
+            first_offset = min([offset for _, offset in self._open_txns])
+            segments += reversed(state.segments.overlapping(first_offset, segments[-1].base_offset))
+        # The sources, and the earlier segments that may have records of the transactions that are open in them.
+        self._record_sources = [(source, source.log.path, source.log.size) for source in segments]
         self.is_started = False  # set by a caller that uses `is_valid`
 
     def is_valid(self, state: LogState) -> bool:
         """Return whether the segments that may have been read are still part of the log."""
         return not self.is_started or all(
-            state.segments.floor(source.base_offset) is source for source, _, _ in self._sources
+            state.segments.floor(source.base_offset) is source for source, _, _ in self._record_sources
         )
+
+    def find_open_records(self, start_offset: int, first_offsets: dict[int, int]) -> Iterator[bool]:
+        """Find the transactional records that no marker follows, yielding after about each MiB. Blocks.
+
+        Snapshots are not used, because they also list the transactions that compaction has removed.
+
+        Args:
+            start_offset: Segments that end at or below this offset are skipped.
+            first_offsets: Receives the first offset of such records by producer ID.
+
+        Yields:
+            True.
+        """
+        count = 1 + sum([source.base_offset > start_offset for source, _, _ in self._record_sources])
+        for source, path, size in reversed(self._record_sources[:count]):
+            log, step_position = LogFile(self._fs, path, size), 0
+            try:
+                for item in iter_segment(log, source.base_offset):
+                    batch = item if isinstance(item, BatchView) else item.restored
+                    if batch is not None:
+                        header = batch.header()
+                        if header.is_control:
+                            first_offsets.pop(header.producer_id, None)
+                        elif header.is_transactional and header.record_count:
+                            first_offsets.setdefault(header.producer_id, header.base_offset)
+                    if item.position - step_position >= WINDOW_BYTES:
+                        step_position = item.position
+                        log.close()  # the caller may discard the generator
+                        yield True
+            finally:
+                log.close()
+            yield True
 
     def run(self, stored: Sequence[AbortedTxn]) -> Iterator[TxnIndexChecker]:
         """Yield the current checker after about each MiB. The last has checked the `stored` entries. Blocks."""

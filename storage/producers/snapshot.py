@@ -9,6 +9,7 @@ producer.
 import logging
 import os.path
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from struct import Struct
 
 from odradek.protocol.records.crc import crc32c
@@ -211,3 +212,30 @@ def delete_snapshots_before(fs: FileSystem, directory: str, offset: int) -> None
     for snapshot_offset in list_snapshot_offsets(fs, directory):
         if snapshot_offset < offset:
             fs.unlink(snapshot_path(directory, snapshot_offset))
+
+
+def find_ended_txns(
+    fs: FileSystem, directory: str, producer_ids: Collection[int], first_offset: int, end_offset: int
+) -> set[int]:
+    """Return the producers whose transaction ended in a gap, according to the producer snapshot after the gap.
+
+    If records of such a transaction remain, its marker is lost, because compaction removes a marker only after them.
+    A producer that is not listed proves nothing: Kafka replaces deleted snapshots with empty ones.
+
+    Args:
+        fs: File system.
+        directory: The log's directory.
+        producer_ids: The producers that have an ongoing transaction before the gap.
+        first_offset: First offset of the gap.
+        end_offset: Base offset of the segment after the gap.
+    """
+    if producer_ids and first_offset < end_offset:
+        with suppress(FileNotFoundError, CorruptSnapshot):
+            return {
+                entry.producer_id
+                for entry in decode_snapshot(fs.read_file(snapshot_path(directory, end_offset)))
+                if entry.producer_id in producer_ids
+                and entry.coordinator_epoch >= 0  # set by a marker
+                and not 0 <= entry.current_txn_first_offset < first_offset
+            }
+    return set()

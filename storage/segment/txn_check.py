@@ -73,6 +73,21 @@ class TxnIndexChecker:
         self._entries += [self._unmatched.pop(key) for key in lost]
         self._ongoing.clear()
 
+    def abort_without_marker(self, producer_id: int, first_offset: int, last_offset: int) -> None:
+        """Abort a transaction whose marker and index entry may both be lost. Call it before `on_damage`.
+
+        Args:
+            producer_id: ID of the producer.
+            first_offset: First offset of the transaction.
+            last_offset: The last offset that the marker may have had.
+        """
+        stable_offset = min([first_offset, *self._ongoing.values()])
+        self._entries.append(AbortedTxn(producer_id, first_offset, last_offset, stable_offset))
+
+    def first_offsets(self) -> dict[int, int]:
+        """Return the first offset by producer ID of the transactions that are known to have no marker so far."""
+        return dict(self._ongoing)
+
     def ongoing(self) -> tuple[tuple[int, int], ...] | None:
         """Return (producer ID, first offset) of the transactions that have no marker so far, or None if unknown."""
         return tuple(self._ongoing.items()) if self._is_start_known else None

@@ -11,12 +11,16 @@ import pytest
 
 from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
 from odradek.broker.tools.repair.repairer import LogDirRepairer
+from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import CompressionType
 from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.quarantine import mark_damaged
+from odradek.storage.types import TopicPartition
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.corruption import patch_batch
@@ -40,6 +44,7 @@ from tests.support.damage import (
 from tests.support.offsets import fetch_committed
 from tests.support.sample_data import connect
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
+from tests.support.sim.logs import append, append_marker
 from tests.support.transactions import is_abort, marker, read_committed
 
 
@@ -125,6 +130,32 @@ def test_gaps_left_by_compaction_abort_no_transaction(images: dict[str, Image], 
     assert {name: data for name, data in read_image(root).items() if name.endswith((".log", ".txnindex"))} == segments
 
 
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_segment_that_is_lost_with_an_abort_marker_exposes_nothing(
+    images: dict[str, Image], is_compacted: bool, tmp_path: Path
+) -> None:
+    image = {"meta.properties": images["clean"]["meta.properties"], ".kafka_cleanshutdown": b""}
+    if is_compacted:
+        image["cleaner-offset-checkpoint"] = b"0\n1\nevents 0 4\n"
+    root = write_image(tmp_path / "data", image)
+    log = PartitionLog.open(
+        PosixFileSystem(), SystemClock(), SystemRng(), str(root / EVENTS), TopicPartition("events", 0), LogConfig()
+    )
+    with closing(log):
+        for sequence, is_aborted in enumerate((True, False)):
+            append(log, producer_id=8, producer_epoch=0, base_sequence=sequence, is_transactional=True)
+            log.roll()
+            append_marker(log, 8, is_abort=is_aborted)
+            log.roll()
+    for path in list(root.glob(f"{EVENTS}/{1:020}.*")):
+        path.unlink()
+    status, changes = repair(root, "--execute")
+    assert (status, reported_offsets(changes, "lost", EVENTS)) == (0, {1})
+    markers = [batch for batch in log_batches(read_image(root), EVENTS) if batch.attributes & batches.CONTROL]
+    assert [(batch.base_offset, is_abort(batch)) for batch in markers] == [(1, True), (3, False)]
+    assert repair(root, "--execute") == (0, [])
+
+
 def test_lost_metadata_needs_consent(damaged: Image, tmp_path: Path) -> None:
     root = write_image(tmp_path / "data", damaged)
     status, changes = repair(root, "--execute", "--topic", "__cluster_metadata")
@@ -204,7 +235,8 @@ def test_broker_serves_a_repaired_directory(
 def test_roll_marker_reports_a_loss_unless_kafka_compacted_the_segment(
     images: dict[str, Image], is_compacted: bool, tmp_path: Path
 ) -> None:
-    image = {name: content for name, content in images["clean"].items() if not name.endswith(".txnindex")}
+    evidence = (".txnindex", ".snapshot")  # both show that the removed batch is a marker, which compaction would keep
+    image = {name: content for name, content in images["clean"].items() if not name.endswith(evidence)}
     (name, position, batch), _ = next(
         (last, first) for last, first in pairwise(locate_batches(image, EVENTS)) if last[0] != first[0]
     )

@@ -34,6 +34,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.producer_replay import replay_batch
+from odradek.storage.producers.snapshot import find_ended_txns
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment import names
 from odradek.storage.segment.damage import MAX_EPOCH, UNUSED_SPACE, WINDOW_BYTES, DamagedRange, iter_segment
@@ -94,6 +95,7 @@ class LogRepair:
         self._edits: dict[str, list[Edit]] = {}
         self._producers = ProducerStateManager(context.tp)
         self._pending_aborts: set[int] = set()  # producers for whose abort marker no lost offset was left
+        self._open_ids: set[int] = set()  # producers with transactional records that no marker follows
         # The state of the segment being planned.
         self._log = LogFile(fs, "", 0)
         self._indexed_aborts: list[AbortedTxn] = []
@@ -142,10 +144,12 @@ class LogRepair:
                 self._damage.append(item)
         end_offset = self._find_end_offset() if next_base_offset is None else next_base_offset
         is_short = any(self.end_offset < offset <= end_offset for offset in self._roll_markers)
+        open_ids = self._open_ids if end_offset > self.context.log_start_offset else ()
         is_loss = (  # compaction cannot explain offsets that are missing at the end of this segment
             next_base_offset is None
             or ((is_short or base_offset in self._marked_segments) and base_offset >= self._cleaner_offset)
             or any(self.end_offset <= txn.last_offset < end_offset for txn in self._indexed_aborts)
+            or bool(find_ended_txns(self._fs, self.context.directory, open_ids, self.end_offset, end_offset))
         )
         self._close_gap(log.size, min(end_offset, base_offset + MAX_RELATIVE_OFFSET), is_loss=is_loss)
         if next_base_offset is None:
@@ -229,6 +233,10 @@ class LogRepair:
             self._pending_aborts.discard(header.producer_id)
         if restored_damage or repaired is not data:
             self._edit(position, len(data), repaired)
+        if header.is_control:
+            self._open_ids.discard(header.producer_id)
+        elif header.is_transactional and header.record_count:
+            self._open_ids.add(header.producer_id)
         replay_batch(self._producers, header, data)
         self.end_offset = header.next_offset
 
@@ -277,6 +285,7 @@ class LogRepair:
         self, producer: ProducerStateEntry, position: int, offset: int, reason: str = "may have lost its marker"
     ) -> bytearray:
         self._pending_aborts.discard(producer.producer_id)
+        self._open_ids.discard(producer.producer_id)
         description = f"the transaction of producer {producer.producer_id} {reason}"
         self._report("aborted", position, description, range(producer.current_txn_first_offset, offset))
         return build_marker(

@@ -440,6 +440,7 @@ class LogChecker:
             state.producer_checker.is_replayed_state_valid = False
         elif base_offset > state.next_offset and not state.is_corrupt and state.batch_count:
             state.gaps.append(OffsetGap("segment-gap", path, 0, state.next_offset, base_offset))
+            state.producer_checker.check_gap(path, state.next_offset, base_offset)
         state.next_offset = base_offset
         state.producer_checker.check_snapshot_at(base_offset)
         offset_index_checker, time_index_checker = (

@@ -18,7 +18,7 @@ from odradek.protocol.records.batch import MAX_SEQUENCE, BatchHeader
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptSnapshot
-from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
+from odradek.storage.producers.snapshot import decode_snapshot, find_ended_txns, snapshot_path
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.txn_index import ENTRY, VERSION
 
@@ -47,6 +47,7 @@ class ProducerStateChecker:
         self._log_start_offset = 0
         # Abort markers found so far in the current segment, by marker offset.
         self._abort_markers: dict[int, _AbortMarker] = {}
+        self._open_ids: set[int] = set()  # producers with transactional records that no marker follows
         # Set to False once the log is known to be corrupt. The replayed state is then incomplete, and comparing against
         # it would only report consequences of the same corruption.
         self.is_replayed_state_valid = True
@@ -82,7 +83,26 @@ class ProducerStateChecker:
             self._abort_markers[header.base_offset] = _AbortMarker(
                 header.producer_id, first_offset if first_offset >= 0 else None
             )
+        if header.is_control:
+            self._open_ids.discard(header.producer_id)
+        elif header.is_transactional and header.record_count:
+            self._open_ids.add(header.producer_id)
         self._replayed_state.append(header, marker)
+
+    def check_gap(self, path: str, first_offset: int, end_offset: int) -> None:
+        """Report the markers that are missing in a gap before the segment at `path`, even if the log is compacted."""
+        context = self._context
+        if not context.may_have_gaps or end_offset <= self._log_start_offset:
+            return  # the gap itself is reported
+        ended_ids = find_ended_txns(self._fs, context.directory, self._open_ids, first_offset, end_offset)
+        self._open_ids -= ended_ids
+        for producer_id in sorted(ended_ids):
+            description = (
+                f"offsets {first_offset} to {end_offset - 1} are missing, with a marker of producer {producer_id}"
+            )
+            self._findings.add_error(
+                "segment-gap", path, description, 0, is_recoverable=context.is_recoverable(first_offset)
+            )
 
     def _check_epoch_and_sequence(
         self, path: str, position: int, header: BatchHeader, entry: ProducerStateEntry

@@ -565,6 +565,51 @@ def test_check_finds_a_lost_abort_marker_that_only_the_transaction_index_shows(o
     assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(2, 3)]
 
 
+@any_shutdown
+@pytest.mark.parametrize("config", [{}, COMPACT], ids=["delete", "compact"])
+@pytest.mark.parametrize("first_read", [0, 2])
+def test_segment_that_is_lost_with_an_abort_marker_exposes_nothing(open_log, file, clean, config, first_read):
+    log = open_log(**config)
+    fields = {"producer_epoch": 0, "is_transactional": True}
+    append(log, producer_id=8, base_sequence=0, **fields)
+    append(log, producer_id=9, base_sequence=0, **fields)  # stays open across the gap, and commits
+    log.roll()
+    append(log)
+    log.roll()
+    append_marker(log, 8, is_abort=True)
+    log.roll()
+    append(log, producer_id=8, base_sequence=1, **fields)
+    append_marker(log, 8, is_abort=False)
+    append_marker(log, 9, is_abort=False)
+    log.roll()
+    log.close()
+    for path in list(file(3).parent.glob(file(3, "*").name)):
+        path.unlink()
+    for _ in range(2):
+        log = open_log(clean=clean, recovery_point=7, high_watermark=7, **config)
+        assert [aborted_at(log, offset) for offset in (first_read, 0, 3, 4)] == [[(8, 0)], [(8, 0)], [], []]
+        assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(3, 4)]
+        log.close()
+
+
+@pytest.mark.parametrize("is_abort", [True, False])
+def test_transaction_that_compaction_removed_with_its_marker_is_no_damage(open_log, file, is_abort):
+    log = open_log(**COMPACT)
+    append(log)
+    log.roll()
+    append(log, producer_id=8, producer_epoch=0, base_sequence=0, is_transactional=True)
+    log.roll()
+    append(log)
+    log.roll()
+    append_marker(log, 8, is_abort=is_abort)
+    log.roll()
+    log.close()
+    for path in [path for offset in (1, 3) for path in file(0).parent.glob(file(offset, "*").name)]:
+        path.unlink()  # the snapshot at offset 2 still lists the transaction
+    log = open_log(clean=True, recovery_point=4, high_watermark=4)  # another policy, and no cleaner checkpoint
+    assert ([aborted_at(log, offset) for offset in (2, 0)], log.damaged_ranges()) == ([[], []], [])
+
+
 @pytest.mark.parametrize("recovery_point", [0, 4])
 def test_roll_marker_of_a_segment_that_kafka_compacted_is_ignored(open_log, file, fs, clock, recovery_point):
     config = COMPACT | {"segment_bytes": 2 * SIZE}
