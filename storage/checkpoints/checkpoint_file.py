@@ -66,11 +66,13 @@ def read_entries(fs: FileSystem, path: str) -> list[list[str]]:
         raise CorruptCheckpoint(path, "is not text") from error
     if lines[0].strip() != VERSION:
         raise CorruptCheckpoint(path, f"unsupported version {lines[0]!r}")
-    if len(lines) < 2 or not lines[1].strip().isdigit():
-        raise CorruptCheckpoint(path, "has no count line")
+    try:
+        count = int(lines[1])
+    except (IndexError, ValueError) as error:
+        raise CorruptCheckpoint(path, "has no count line") from error
     entries = [line.split() for line in lines[2:] if line.strip()]
-    if len(entries) != int(lines[1]):
-        raise CorruptCheckpoint(path, f"declares {lines[1].strip()} entries but has {len(entries)}")
+    if len(entries) != count:
+        raise CorruptCheckpoint(path, f"declares {count} entries but has {len(entries)}")
     return entries
 
 
