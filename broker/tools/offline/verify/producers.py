@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from odradek.broker.tools.offline.verify.context import LogCheckContext
 from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.protocol.records.batch import MAX_SEQUENCE, BatchHeader
+from odradek.protocol.records.batch import MAX_SEQUENCE, NO_PRODUCER_EPOCH, BatchHeader
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptSnapshot
@@ -117,6 +117,8 @@ class ProducerStateChecker:
         )
         if header.is_control or not continues_sequence:
             return  # sequence 0 is always accepted, because old clients restart there after UNKNOWN_PRODUCER_ID
+        if header.producer_epoch == NO_PRODUCER_EPOCH:
+            return  # the broker accepts any sequence number, as Kafka does
         expected_sequence = (entry.last_sequence + 1) & MAX_SEQUENCE
         if header.base_sequence < expected_sequence:
             description = f"{producer} repeats sequence {header.base_sequence} after {entry.last_sequence}"

@@ -27,7 +27,17 @@ def test_offset_checkpoint_matches_kafka_format(fs, tmp_path):
 
 @pytest.mark.parametrize(
     "content",
-    [b"garbage", b"9\n0\n", b"0\n2\na 0 1\n", b"0\n1\na 0\n", b"0\n1\na x 1\n", b"0\n", b"0\nx\n", b"\xff\xfe"],
+    [
+        b"garbage",
+        b"9\n0\n",
+        b"0\n2\na 0 1\n",
+        b"0\n1\na 0\n",
+        b"0\n1\na x 1\n",
+        b"0\n",
+        b"0\nx\n",
+        b"\xff\xfe",
+        b"0\n0\x1f\n",
+    ],
 )
 def test_malformed_checkpoints_are_rejected(fs, tmp_path, content):
     path = tmp_path / "c"

@@ -9,6 +9,7 @@ import pytest
 
 from odradek.broker.tools.cli import main
 from odradek.broker.tools.cli.verify import EXIT_CANNOT_VERIFY
+from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support import batches
 
@@ -82,6 +83,15 @@ def test_valid_log_has_no_errors(partition_dir: Path, capsys: pytest.CaptureFixt
         f"1 logs, 1 segments, 2 batches, 2 records, {segment(partition_dir).stat().st_size} bytes in "
     )
     assert line.endswith(": 0 errors, 0 info")
+
+
+@pytest.mark.parametrize(("epoch", "status"), [(0, 1), (-1, 0)])
+def test_repeated_sequence_is_an_error_only_with_a_producer_epoch(partition_dir: Path, epoch: int, status: int) -> None:
+    producer = {"producer_id": 1, "producer_epoch": epoch, "base_sequence": 1}
+    segment(partition_dir).write_bytes(
+        b"".join(build_batch([(None, b"v")], base_offset=n, timestamp=TIMESTAMP_MS + n, **producer) for n in (0, 1))
+    )
+    assert main(["verify", str(partition_dir)]) == status
 
 
 def test_error_is_printed_and_exits_1(partition_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
