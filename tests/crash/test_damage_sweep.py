@@ -72,8 +72,8 @@ class Sweep:
         assert not aborted or damage.end - damage.start > 1, "one flipped bit changed the outcome of a transaction"
         for log in LOGS:
             self.check_files(repaired, log, reported_offsets(changes, "lost", log), aborted)
-            # Otherwise the segments are as the crash left them, with indexes that Kafka's tool finds untrimmed.
-            if any(log in change["path"] and not change["path"].endswith("partition.metadata") for change in changes):
+            # Restoring a topic or its id leaves the untrimmed indexes of a crash, which Kafka's tool reports.
+            if any(log in change["path"] and not change["what"].startswith("topic ") for change in changes):
                 files = (item for item in repaired.items() if item[0].startswith(f"{log}/0"))
                 self.repaired_logs.add(tuple(files))
         cli.run("verify", "--jobs", "1", str(self.root))
