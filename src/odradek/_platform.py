@@ -395,7 +395,7 @@ def set_thread_cpu(thread_id: int, cpu: int) -> bool:
 
 
 def yield_cpu() -> None:
-    """Let another thread run on this CPU, on Linux. Unlike `os.sched_yield` in Python 3.11, this releases the GIL."""
+    """Yield the CPU to another thread on Linux. Unlike `os.sched_yield` in Python 3.11, this releases the GIL."""
     if (sched_yield := _linux_function("sched_yield")) is not None:
         sched_yield()
 

@@ -272,7 +272,7 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
 
 
 def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> None:
-    """Let recovery notice if a power failure removes the end of `segment`, which may hold a transaction marker."""
+    """Create a roll marker if `segment` may hold a transaction marker, so that recovery can detect a lost tail."""
     entries = state.producers.producers.values()
     has_transactions = any(entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries)
     if segment.size and (has_transactions or segment.txn_index.size):
