@@ -73,7 +73,7 @@ def switch_broker(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Br
 
     def start(broker_type: type[BrokerProcess]) -> BrokerProcess:
         properties = {**request.module.PROPERTIES, **log_dirs(*new_directories(tmp_path, 2))}
-        brokers.append(broker_type(tmp_path / f"broker-{len(brokers)}", properties))
+        brokers.append(broker_type(tmp_path / f"switched-broker-{len(brokers)}", properties))
         brokers[-1].start()
         return brokers[-1]
 
