@@ -18,6 +18,7 @@ from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
 from odradek.config.views import (
     LONG_MAX,
     AlterLogDirsConfig,
+    AuthorizerConfig,
     BrokerConfig,
     CleanerConfig,
     ConnectionLimits,
@@ -158,6 +159,21 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         http_status_page=get("odradek.http.status.page"),
         shutdown_timeout_ms=get("odradek.shutdown.timeout.ms"),
     )
+
+
+def build_authorizer_config(resolver: ConfigResolver) -> AuthorizerConfig | None:
+    """Build the authorizer config.
+
+    Args:
+        resolver: Source of the effective broker config values.
+
+    Returns:
+        The config, or None if authorizer.class.name is not set.
+    """
+    if not resolver.get("authorizer.class.name"):
+        return None
+    super_users = frozenset(principal.strip() for principal in resolver.get("super.users").split(";")) - {""}
+    return AuthorizerConfig(super_users, resolver.get("allow.everyone.if.no.acl.found"))
 
 
 def build_metrics_config(resolver: ConfigResolver) -> MetricsConfig:

@@ -247,6 +247,13 @@ class NetworkConfig(NamedTuple):
     limits: ConnectionLimits = ConnectionLimits()
 
 
+class AuthorizerConfig(NamedTuple):
+    """The settings of Kafka's StandardAuthorizer."""
+
+    super_users: frozenset[str] = frozenset()
+    allow_everyone_if_no_acl_found: bool = False
+
+
 class BrokerConfig(NamedTuple):
     """General broker config: node and cluster IDs, directories, topic defaults and request limits."""
 

@@ -27,6 +27,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
+from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_incrementally
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
@@ -382,6 +383,7 @@ class RequestDispatcher:
         quotas: Client quotas to enforce.
         monotonic_ns: Monotonic clock in nanoseconds.
         run_in_executor: Decodes large requests.
+        authorizer: Enforces ACLs. None allows every operation.
     """
 
     def __init__(
@@ -391,7 +393,9 @@ class RequestDispatcher:
         quotas: ClientQuotas,
         monotonic_ns: Callable[[], int],
         run_in_executor: RunInExecutor = asyncio.to_thread,
+        authorizer: StandardAuthorizer | None = None,
     ) -> None:
+        self._authorizer = authorizer
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)
         self.request_backlog = _Backlog(stats.limits.requests)
@@ -424,6 +428,7 @@ class RequestDispatcher:
             return self._handle_unsupported_version(UnsupportedVersion(header.api_key, version, header.correlation_id))
         entry.stats.received_bytes += len(frame)
         context.begin_request(entry.api_key, version, header.correlation_id, header.client_id or "")
+        context.authorizer = self._authorizer
         try:
             request = entry.decode(frame, header.body_position, version, self._inline_elements)
         except MessageTooLarge:

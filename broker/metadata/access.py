@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from odradek.broker.security.acl import Acl
 from odradek.protocol.stored.cluster import (
     AccessControlEntryRecord,
     ClientQuotaRecord,
@@ -34,18 +35,6 @@ class ScramCredential(NamedTuple):
 
     def __repr__(self) -> str:
         return f"ScramCredential([hidden], iterations={self.iterations})"
-
-
-class Acl(NamedTuple):
-    """An ACL binding. The integer fields hold wire protocol codes."""
-
-    resource_type: int
-    resource_name: str
-    pattern_type: int
-    principal: str
-    host: str
-    operation: int
-    permission_type: int
 
 
 class AccessImage(NamedTuple):

@@ -13,6 +13,8 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from odradek.broker.quota.clients import RequestQuotas
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_RESOURCE_NAME, Permission
+from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 
@@ -40,7 +42,9 @@ class RequestContext:
     software_name: str = "unknown"
     software_version: str = "unknown"
     """The software name and version are reported by the client in ApiVersions."""
-    principal: str = "User:ANONYMOUS"
+    principal: str = ANONYMOUS_PRINCIPAL
+    authorizer: StandardAuthorizer | None = None
+    """Set by the dispatcher. None if authorization is disabled."""
     should_close: bool = False
     """Set by a handler to close the connection instead of responding, as when a Produce with acks=0 fails."""
     continues_after_disconnect: bool = False
@@ -76,6 +80,19 @@ class RequestContext:
         self.client_id = client_id
         self.should_close = self.continues_after_disconnect = False
         self.request_quotas = None
+
+    def is_authorized(self, permission: Permission, name: str = CLUSTER_RESOURCE_NAME, *, audit: bool = True) -> bool:
+        """Return whether the client may perform an operation on a resource. Always True without an authorizer.
+
+        Args:
+            permission: The operation and resource type.
+            name: The resource name; omitted for the cluster.
+            audit: False if a denial is not an attempted access, as when a listing is filtered.
+        """
+        authorizer = self.authorizer
+        return authorizer is None or authorizer.authorize(
+            self.principal, self.client_host, permission, name, self.api_key if audit else None
+        )
 
 
 class EncodedResponse(NamedTuple):
@@ -138,6 +155,7 @@ class Route:
         max_version: Highest advertised version.
         handler: Handles decoded requests.
         codec: A specialised codec, or None for the one declared in `protocol.messages`.
+        permissions: The permissions that the handler checks. Empty if every client may use the API.
         reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
             Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
             advertised.
@@ -152,6 +170,7 @@ class Route:
     max_version: int
     handler: Handler
     codec: RouteCodec | None = None
+    permissions: tuple[Permission, ...] | None = None
     reject_below_version: int = -1
     is_quota_exempt: bool = False
     is_pipelined: bool = False

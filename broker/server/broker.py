@@ -290,6 +290,8 @@ class Broker:
 
     async def _start_controller(self) -> None:
         runtime, storage = self._runtime, self._storage
+        if (authorizer := runtime.authorizer) is not None:
+            runtime.controller.subscribe(lambda delta, image: authorizer.update(image.access.acls))
         runtime.controller.subscribe(storage.partitions.on_metadata_update, storage.create_new_logs)
         runtime.controller.subscribe(self._config_publisher.on_metadata_update)
         runtime.controller.subscribe(self._network.quotas.on_metadata_update)
@@ -364,6 +366,7 @@ class Broker:
         create_dispatcher = partial(
             RequestDispatcher,
             run_in_executor=runtime.executors.run_cpu,
+            authorizer=runtime.authorizer,
             stats=runtime.stats,
             quotas=network.quotas.clients,
             monotonic_ns=runtime.clock.monotonic_ns,

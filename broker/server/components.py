@@ -44,9 +44,12 @@ from odradek.broker.runtime.limits import (
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.config.builders import (
     build_alter_log_dirs_config,
+    build_authorizer_config,
     build_broker_config,
     build_cleaner_config,
     build_log_manager_config,
@@ -76,7 +79,7 @@ CLEANER_EXECUTOR = "cleaner"
 
 
 class RuntimeComponents:
-    """The config, clock, executors and metadata that all higher layers share."""
+    """The config, clock, executors, metadata and authorizer that all higher layers share."""
 
     controller: Controller
     """Set when the metadata log is opened."""
@@ -90,6 +93,9 @@ class RuntimeComponents:
         self.started_ns = self.clock.monotonic_ns()
         self.limits = ResourceLimits(build_resource_limits(static_resolver))
         self.stats = BrokerStats(self.limits)
+        self.audit = AuditLog(self.clock.monotonic_ns)
+        authorizer_config = build_authorizer_config(static_resolver)
+        self.authorizer = None if authorizer_config is None else StandardAuthorizer(authorizer_config, self.audit)
         self.executors = Executors()
         self.scheduler = Scheduler()
         self.tasks = TaskOwner("broker")

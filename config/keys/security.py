@@ -6,7 +6,7 @@ they do in Kafka. A listener that uses TLS or SASL is rejected at startup.
 
 from __future__ import annotations
 
-from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
@@ -33,6 +33,26 @@ KEYS: tuple[ConfigKey, ...] = (
         LOW,
         "Authorizer class. Setting it enables storing and listing ACLs. They are not enforced, so "
         "odradek.allow.unsupported must include acls.",
+    ),
+    broker_key(
+        "super.users",
+        STRING,
+        "",
+        PatternValidator(
+            r"\s*([^:;]+:[^;]*)?(;\s*([^:;]+:[^;]*)?)*", "principals such as User:admin, separated by semicolons"
+        ),
+        MEDIUM,
+        "Principals that may perform every operation, regardless of ACLs.",
+        internal=True,
+    ),
+    broker_key(
+        "allow.everyone.if.no.acl.found",
+        BOOLEAN,
+        False,
+        None,
+        MEDIUM,
+        "Whether everyone may access a resource to which no ACL applies. By default, only super users may.",
+        internal=True,
     ),
     broker_key(
         "principal.builder.class",

@@ -51,6 +51,7 @@ MODULES = (
     "odradek.broker.quota.rates",
     "odradek.broker.runtime.instruments",
     "odradek.broker.runtime.tasks",
+    "odradek.broker.security.authorizer",
     "odradek.protocol.codec.reader",
     "odradek.protocol.fast.fetch",
     "odradek.protocol.fast.lengths",

@@ -24,7 +24,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.metadata.access import Acl
 from odradek.broker.metadata.controller.acls import (
     AclDeleteResult,
     AclFilter,
@@ -44,6 +43,7 @@ from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import Acl
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode

@@ -11,13 +11,21 @@ Source: AclControlManager, AclApis, AccessControlEntryFilter, ResourcePatternFil
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from enum import IntEnum
 from typing import NamedTuple
 
-from odradek.broker.metadata.access import Acl, acl_record
+from odradek.broker.metadata.access import acl_record
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.security.acl import (
+    CLUSTER_RESOURCE_NAME,
+    WILDCARD,
+    Acl,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    ResourceType,
+)
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 MAX_FILTER_COMPARISONS = 10_000_000
@@ -25,41 +33,6 @@ MAX_FILTER_MATCHES = 1_000_000
 """Limits for one DeleteAcls request, whose cost is the product of its filters and the existing ACLs."""
 
 ANY = 1
-WILDCARD = "*"
-CLUSTER_RESOURCE_NAME = "kafka-cluster"
-
-
-class ResourceType(IntEnum):
-    """The type of resource that an ACL applies to."""
-
-    ANY = 1
-    TOPIC = 2
-    GROUP = 3
-    CLUSTER = 4
-    TRANSACTIONAL_ID = 5
-    DELEGATION_TOKEN = 6
-    USER = 7
-
-
-class PatternType(IntEnum):
-    """How an ACL's resource name is matched. In a filter, MATCH selects every ACL that applies to a name."""
-
-    ANY = 1
-    MATCH = 2
-    LITERAL = 3
-    PREFIXED = 4
-
-
-class AclPermissionType(IntEnum):
-    """Whether an ACL allows or denies its operation."""
-
-    ANY = 1
-    DENY = 2
-    ALLOW = 3
-
-
-MAX_OPERATION_CODE = 15
-"""Operation codes range from 1 (ANY) to 15 (TWO_PHASE_COMMIT)."""
 
 
 class AclFilter(NamedTuple):
@@ -171,7 +144,7 @@ def _check_filter(acl_filter: AclFilter) -> None:
     ):
         raise InvalidRequest("Unknown patternFilter.")
     if (
-        not ANY <= acl_filter.operation <= MAX_OPERATION_CODE
+        not ANY <= acl_filter.operation <= max(AclOperation)
         or acl_filter.permission_type not in AclPermissionType.__members__.values()
     ):
         raise InvalidRequest("Unknown entryFilter.")
@@ -211,7 +184,7 @@ def _validate_new_acl(acl: Acl) -> None:
         raise InvalidRequest(f"Invalid resourceType {acl.resource_type}")
     if acl.pattern_type not in (PatternType.LITERAL, PatternType.PREFIXED):
         raise InvalidRequest(f"Invalid patternType {acl.pattern_type}")
-    if not ANY < acl.operation <= MAX_OPERATION_CODE:
+    if not ANY < acl.operation <= max(AclOperation):
         raise InvalidRequest(f"Invalid operation {acl.operation}")
     if acl.permission_type not in (AclPermissionType.DENY, AclPermissionType.ALLOW):
         raise InvalidRequest(f"Invalid permissionType {acl.permission_type}")

@@ -8,11 +8,12 @@ from itertools import count
 
 import pytest
 
-from odradek.broker.metadata.access import AccessImage, Acl
+from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller import acls
 from odradek.broker.metadata.controller.acls import AclFilter, find_acls, plan_create_acls, plan_delete_acls
 from odradek.broker.metadata.errors import InvalidRequest, PolicyViolation
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.security.acl import Acl
 from tests.unit.broker.conftest import Node
 
 EMPTY = MetadataImage("c")

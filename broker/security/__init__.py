@@ -1,0 +1,1 @@
+"""Authentication (TLS and SASL), authorization and the audit log."""

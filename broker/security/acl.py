@@ -1,0 +1,132 @@
+"""ACL bindings and their enums, whose values are the wire protocol codes.
+
+Source: AclBinding, AclOperation, AclEntry; KIP-140, KIP-290.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+WILDCARD: Final = "*"
+WILDCARD_PRINCIPAL: Final = "User:*"
+ANONYMOUS_PRINCIPAL: Final = "User:ANONYMOUS"
+CLUSTER_RESOURCE_NAME: Final = "kafka-cluster"
+
+
+class ResourceType(IntEnum):
+    """The type of resource that an ACL applies to."""
+
+    ANY = 1
+    TOPIC = 2
+    GROUP = 3
+    CLUSTER = 4
+    TRANSACTIONAL_ID = 5
+    DELEGATION_TOKEN = 6
+    USER = 7
+
+
+class PatternType(IntEnum):
+    """How an ACL's resource name is matched. In a filter, MATCH selects every ACL that applies to a name."""
+
+    ANY = 1
+    MATCH = 2
+    LITERAL = 3
+    PREFIXED = 4
+
+
+class AclPermissionType(IntEnum):
+    """Whether an ACL allows or denies its operation."""
+
+    ANY = 1
+    DENY = 2
+    ALLOW = 3
+
+
+class AclOperation(IntEnum):
+    """An operation on a resource."""
+
+    ANY = 1
+    ALL = 2
+    READ = 3
+    WRITE = 4
+    CREATE = 5
+    DELETE = 6
+    ALTER = 7
+    DESCRIBE = 8
+    CLUSTER_ACTION = 9
+    DESCRIBE_CONFIGS = 10
+    ALTER_CONFIGS = 11
+    IDEMPOTENT_WRITE = 12
+    CREATE_TOKENS = 13
+    DESCRIBE_TOKENS = 14
+    TWO_PHASE_COMMIT = 15
+
+
+class Acl(NamedTuple):
+    """An ACL binding. The integer fields hold wire protocol codes."""
+
+    resource_type: int
+    resource_name: str
+    pattern_type: int
+    principal: str
+    host: str
+    operation: int
+    permission_type: int
+
+
+class Permission(NamedTuple):
+    """An operation on a type of resource, which an API may require."""
+
+    operation: AclOperation
+    resource_type: ResourceType
+
+
+TOPIC_READ: Final = Permission(AclOperation.READ, ResourceType.TOPIC)
+TOPIC_WRITE: Final = Permission(AclOperation.WRITE, ResourceType.TOPIC)
+TOPIC_CREATE: Final = Permission(AclOperation.CREATE, ResourceType.TOPIC)
+TOPIC_DELETE: Final = Permission(AclOperation.DELETE, ResourceType.TOPIC)
+TOPIC_ALTER: Final = Permission(AclOperation.ALTER, ResourceType.TOPIC)
+TOPIC_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.TOPIC)
+TOPIC_DESCRIBE_CONFIGS: Final = Permission(AclOperation.DESCRIBE_CONFIGS, ResourceType.TOPIC)
+TOPIC_ALTER_CONFIGS: Final = Permission(AclOperation.ALTER_CONFIGS, ResourceType.TOPIC)
+GROUP_READ: Final = Permission(AclOperation.READ, ResourceType.GROUP)
+GROUP_DELETE: Final = Permission(AclOperation.DELETE, ResourceType.GROUP)
+GROUP_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.GROUP)
+GROUP_DESCRIBE_CONFIGS: Final = Permission(AclOperation.DESCRIBE_CONFIGS, ResourceType.GROUP)
+GROUP_ALTER_CONFIGS: Final = Permission(AclOperation.ALTER_CONFIGS, ResourceType.GROUP)
+CLUSTER_CREATE: Final = Permission(AclOperation.CREATE, ResourceType.CLUSTER)
+CLUSTER_ALTER: Final = Permission(AclOperation.ALTER, ResourceType.CLUSTER)
+CLUSTER_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.CLUSTER)
+CLUSTER_ACTION: Final = Permission(AclOperation.CLUSTER_ACTION, ResourceType.CLUSTER)
+CLUSTER_DESCRIBE_CONFIGS: Final = Permission(AclOperation.DESCRIBE_CONFIGS, ResourceType.CLUSTER)
+CLUSTER_ALTER_CONFIGS: Final = Permission(AclOperation.ALTER_CONFIGS, ResourceType.CLUSTER)
+CLUSTER_IDEMPOTENT_WRITE: Final = Permission(AclOperation.IDEMPOTENT_WRITE, ResourceType.CLUSTER)
+TRANSACTIONAL_ID_WRITE: Final = Permission(AclOperation.WRITE, ResourceType.TRANSACTIONAL_ID)
+TRANSACTIONAL_ID_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.TRANSACTIONAL_ID)
+TRANSACTIONAL_ID_TWO_PHASE_COMMIT: Final = Permission(AclOperation.TWO_PHASE_COMMIT, ResourceType.TRANSACTIONAL_ID)
+
+SUPPORTED_PERMISSIONS: Final[Mapping[ResourceType, tuple[Permission, ...]]] = {
+    ResourceType.TOPIC: (
+        TOPIC_READ,
+        TOPIC_WRITE,
+        TOPIC_CREATE,
+        TOPIC_DELETE,
+        TOPIC_ALTER,
+        TOPIC_DESCRIBE,
+        TOPIC_DESCRIBE_CONFIGS,
+        TOPIC_ALTER_CONFIGS,
+    ),
+    ResourceType.GROUP: (GROUP_READ, GROUP_DELETE, GROUP_DESCRIBE, GROUP_DESCRIBE_CONFIGS, GROUP_ALTER_CONFIGS),
+    ResourceType.CLUSTER: (
+        CLUSTER_CREATE,
+        CLUSTER_ALTER,
+        CLUSTER_DESCRIBE,
+        CLUSTER_ACTION,
+        CLUSTER_DESCRIBE_CONFIGS,
+        CLUSTER_ALTER_CONFIGS,
+        CLUSTER_IDEMPOTENT_WRITE,
+    ),
+}
+"""The permissions that an authorized-operations field reports (KIP-430)."""

@@ -1,0 +1,147 @@
+"""The audit log and counters of logins and authorization decisions.
+
+Events go to the `odradek.audit` logger: logins and denials at INFO level, and allowed operations at DEBUG level. Each
+type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Counters are always exact.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable
+
+from odradek.broker.security.acl import Permission
+from odradek.protocol.api_keys import ApiKey
+
+logger = logging.getLogger("odradek.audit")
+
+MAX_EVENTS_PER_SECOND = 100
+MAX_VALUE_LENGTH = 256
+
+_UNQUOTED_VALUE = re.compile(r"[\w.:@/*+-]+", re.ASCII)
+
+
+class AuditLog:
+    """Logs and counts security events. Must be used on the event loop thread.
+
+    Args:
+        monotonic_ns: Monotonic clock in nanoseconds.
+
+    Attributes:
+        successful_logins: Counts by (listener, mechanism, whether it was a re-authentication).
+        failed_logins: Counts with the same keys.
+        denials: Counts by permission.
+        suppressed_count: Number of events that the rate limit kept out of the log.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        self.successful_logins: Counter[tuple[str, str, bool]] = Counter()
+        self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
+        self.denials: Counter[Permission] = Counter()
+        self.suppressed_count = 0
+        self._monotonic_ns = monotonic_ns
+        self._second = -1
+        self._logged_in_second: Counter[str] = Counter()
+        self._suppressed: Counter[str] = Counter()  # since the last logged event of each type
+
+    def record_login(
+        self, *, listener: str, mechanism: str, host: str, principal: str, is_reauthentication: bool = False
+    ) -> None:
+        """Record a successful authentication.
+
+        Args:
+            listener: The listener name.
+            mechanism: An enabled SASL mechanism, or "SSL". It is a metric label, so it must not be client input.
+            host: The client's IP address.
+            principal: The authenticated principal.
+            is_reauthentication: Whether the connection was already authenticated (KIP-368).
+        """
+        self.successful_logins[listener, mechanism, is_reauthentication] += 1
+        self._log(
+            logging.INFO, "login succeeded", principal=principal, host=host, listener=listener, mechanism=mechanism
+        )
+
+    def record_failed_login(
+        self,
+        *,
+        listener: str,
+        mechanism: str,
+        host: str,
+        reason: str,
+        user: str = "",
+        is_reauthentication: bool = False,
+    ) -> None:
+        """Record a failed authentication.
+
+        Args:
+            listener: The listener name.
+            mechanism: An enabled SASL mechanism, "SSL" or "none". It is a metric label, so it must not be client input.
+            host: The client's IP address.
+            reason: The cause. It must not contain a password or token.
+            user: The user name that the client claimed, if it is known.
+            is_reauthentication: Whether the connection was already authenticated (KIP-368).
+        """
+        self.failed_logins[listener, mechanism, is_reauthentication] += 1
+        self._log(
+            logging.INFO, "login failed", user=user, host=host, listener=listener, mechanism=mechanism, reason=reason
+        )
+
+    def record_decision(
+        self, is_allowed: bool, principal: str, host: str, permission: Permission, name: str, api_key: int
+    ) -> None:
+        """Record an authorization decision.
+
+        Args:
+            is_allowed: The decision.
+            principal: The client's principal.
+            host: The client's IP address.
+            permission: The operation and resource type.
+            name: The resource name.
+            api_key: The API of the request, or -1 for an HTTP request.
+        """
+        if not is_allowed:
+            self.denials[permission] += 1
+        level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
+        if self._admit(level, event):
+            self._write(
+                level,
+                event,
+                principal=principal,
+                host=host,
+                operation=permission.operation.name,
+                resource_type=permission.resource_type.name,
+                resource=name,
+                api="HTTP" if api_key < 0 else ApiKey(api_key).name,
+            )
+
+    def _log(self, level: int, event: str, **fields: str) -> None:
+        if self._admit(level, event):
+            self._write(level, event, **fields)
+
+    def _admit(self, level: int, event: str) -> bool:
+        """Return whether an event's level is enabled and its rate limit permits another line."""
+        if not logger.isEnabledFor(level):
+            return False
+        second = self._monotonic_ns() // 1_000_000_000
+        if second != self._second:
+            self._second = second
+            self._logged_in_second.clear()
+        if self._logged_in_second[event] >= MAX_EVENTS_PER_SECOND:
+            self._suppressed[event] += 1
+            self.suppressed_count += 1
+            return False
+        self._logged_in_second[event] += 1
+        return True
+
+    def _write(self, level: int, event: str, **fields: str) -> None:
+        if suppressed_count := self._suppressed.pop(event, 0):
+            fields["suppressed"] = str(suppressed_count)
+        logger.log(level, "%s %s", event, " ".join(f"{key}={_quote(value)}" for key, value in fields.items()))
+
+
+def _quote(value: str) -> str:
+    """Truncate a value, and quote it if necessary, so that client input cannot forge another field."""
+    value = value[:MAX_VALUE_LENGTH]
+    return value if _UNQUOTED_VALUE.fullmatch(value) else json.dumps(value, ensure_ascii=False)

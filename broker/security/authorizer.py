@@ -1,0 +1,225 @@
+"""ACL evaluation with the semantics of Kafka's StandardAuthorizer (KIP-801).
+
+1. A super user may do everything.
+2. Otherwise a matching DENY rule denies the operation, and else a matching ALLOW rule allows it.
+3. If no rule matches, the operation is denied, unless `allow.everyone.if.no.acl.found` is set and the resource has no
+   ACL at all, for any principal.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from ipaddress import IPv6Address
+from typing import Final
+
+from odradek.broker.security.acl import (
+    SUPPORTED_PERMISSIONS,
+    WILDCARD,
+    WILDCARD_PRINCIPAL,
+    Acl,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    Permission,
+    ResourceType,
+)
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.audit import logger as audit_logger
+from odradek.config.views import AuthorizerConfig
+
+MAX_CACHED_DECISIONS: Final = 16_384
+MAX_CACHED_NAME_LENGTH: Final = 256
+_UNNAMED_RESOURCE: Final = "hardcode"
+"""The name with which Kafka tests for access to a resource that has no ACL of its own."""
+
+_IMPLIED_BY: Final[dict[int, tuple[int, ...]]] = {
+    AclOperation.DESCRIBE: (AclOperation.READ, AclOperation.WRITE, AclOperation.DELETE, AclOperation.ALTER),
+    AclOperation.DESCRIBE_CONFIGS: (AclOperation.ALTER_CONFIGS,),
+}
+"""The operations whose ALLOW rules also allow another operation. DENY rules imply nothing."""
+
+
+class StandardAuthorizer:
+    """Decides whether a principal may perform an operation. Must be used on the event loop thread.
+
+    Until the first `update`, only super users have access.
+
+    Args:
+        config: The super users and the default decision.
+        audit: Records the decisions.
+
+    Attributes:
+        epoch: Increases whenever the ACLs change. A caller that caches a decision must discard it then.
+    """
+
+    def __init__(self, config: AuthorizerConfig, audit: AuditLog) -> None:
+        self._super_users = config.super_users
+        self._allows_by_default = config.allow_everyone_if_no_acl_found
+        self._audit = audit
+        self._acls: Mapping[bytes, Acl] | None = None
+        # (resource type, pattern type, resource name) -> principal -> ACL id -> ACL
+        self._by_pattern: dict[tuple[int, int, str], dict[str, dict[bytes, Acl]]] = {}
+        self._prefix_lengths: Counter[int] = Counter()
+        self._decisions: dict[tuple[str, str, Permission, str | None], bool] = {}
+        self.epoch = 0
+
+    @property
+    def acl_count(self) -> int:
+        """Number of ACLs."""
+        return len(self._acls or ())
+
+    def update(self, acls: Mapping[bytes, Acl]) -> None:
+        """Replace the ACLs. The next decision uses the new ones.
+
+        Args:
+            acls: All ACLs by id. The mapping must not be modified afterwards.
+        """
+        if acls is self._acls:
+            return
+        previous = self._acls or {}
+        for acl_id, acl in previous.items():
+            if acls.get(acl_id) is not acl:
+                self._remove(acl_id, acl)
+        for acl_id, acl in acls.items():
+            if previous.get(acl_id) is not acl:
+                self._add(acl_id, acl)
+        self._acls = acls
+        self._decisions.clear()
+        self.epoch += 1
+
+    def authorize(self, principal: str, host: str, permission: Permission, name: str, api_key: int | None) -> bool:
+        """Return whether a client may perform an operation on a resource, which need not exist.
+
+        Args:
+            principal: The client's principal, such as "User:alice".
+            host: The client's IP address.
+            permission: The operation and resource type.
+            name: The resource name.
+            api_key: The API for the audit log, or -1 for HTTP. None leaves the decision out of the audit log.
+        """
+        is_allowed = self._get_decision(principal, host, permission, name)
+        if api_key is not None and (not is_allowed or audit_logger.isEnabledFor(logging.DEBUG)):
+            self._audit.record_decision(is_allowed, principal, host, permission, name, api_key)
+        return is_allowed
+
+    def authorize_by_resource_type(self, principal: str, host: str, permission: Permission) -> bool:
+        """Return whether a client may perform an operation on at least one resource of a type (KIP-679).
+
+        Args:
+            principal: The client's principal.
+            host: The client's IP address.
+            permission: The operation and resource type.
+        """
+        return self._get_decision(principal, host, permission, None)
+
+    def authorized_operations(self, principal: str, host: str, resource_type: ResourceType, name: str) -> int:
+        """Return the bit field of the operations that a client may perform on a resource (KIP-430).
+
+        Args:
+            principal: The client's principal.
+            host: The client's IP address.
+            resource_type: TOPIC, GROUP or CLUSTER.
+            name: The resource name.
+        """
+        return sum(
+            1 << permission.operation
+            for permission in SUPPORTED_PERMISSIONS[resource_type]
+            if self._get_decision(principal, host, permission, name)
+        )
+
+    def _get_decision(self, principal: str, host: str, permission: Permission, name: str | None) -> bool:
+        """Return the decision for a resource, or for any resource of the type if `name` is None."""
+        key = principal, host, permission, name
+        is_allowed = self._decisions.get(key)
+        if is_allowed is not None:
+            return is_allowed
+        if principal in self._super_users:
+            is_allowed = True
+        elif name is None:
+            is_allowed = self._evaluate_by_resource_type(principal, _to_java_address(host), permission)
+        else:
+            is_allowed = self._evaluate(principal, _to_java_address(host), permission, name)
+        if name is None or len(name) <= MAX_CACHED_NAME_LENGTH:
+            if len(self._decisions) >= MAX_CACHED_DECISIONS:
+                self._decisions.clear()
+            self._decisions[key] = is_allowed
+        return is_allowed
+
+    def _evaluate(self, principal: str, host: str, permission: Permission, name: str) -> bool:
+        operation, resource_type = permission
+        patterns = [(resource_type, PatternType.LITERAL, name), (resource_type, PatternType.LITERAL, WILDCARD)]
+        patterns += [
+            (resource_type, PatternType.PREFIXED, name[:length])
+            for length in self._prefix_lengths
+            if length <= len(name)
+        ]
+        has_resource_acls = is_allowed = False
+        for pattern in patterns:
+            by_principal = self._by_pattern.get(pattern)
+            if by_principal is None:
+                continue
+            has_resource_acls = True
+            for acl in _select_acls(by_principal, principal, host):
+                is_match = acl.operation in (operation, AclOperation.ALL)
+                if acl.permission_type != AclPermissionType.ALLOW:
+                    if is_match:
+                        return False
+                elif is_match or acl.operation in _IMPLIED_BY.get(operation, ()):
+                    is_allowed = True
+        return is_allowed or (self._allows_by_default and not has_resource_acls and self._acls is not None)
+
+    def _evaluate_by_resource_type(self, principal: str, host: str, permission: Permission) -> bool:
+        """Return whether any ALLOW pattern is not completely covered by a DENY pattern."""
+        if self._evaluate(principal, host, permission, _UNNAMED_RESOURCE):
+            return True
+        allowed: set[tuple[int, str]] = set()
+        denied: set[tuple[int, str]] = set()
+        for (resource_type, pattern_type, name), by_principal in self._by_pattern.items():
+            if resource_type == permission.resource_type:
+                for acl in _select_acls(by_principal, principal, host):
+                    if acl.operation in (permission.operation, AclOperation.ALL):
+                        (allowed if acl.permission_type == AclPermissionType.ALLOW else denied).add(
+                            (pattern_type, name)
+                        )
+        if (PatternType.LITERAL, WILDCARD) in denied:
+            return False
+        return (PatternType.LITERAL, WILDCARD) in allowed or any(
+            not any((PatternType.PREFIXED, name[:length]) in denied for length in self._prefix_lengths)
+            for _, name in allowed - denied
+        )
+
+    def _add(self, acl_id: bytes, acl: Acl) -> None:
+        by_principal = self._by_pattern.setdefault((acl.resource_type, acl.pattern_type, acl.resource_name), {})
+        by_principal.setdefault(acl.principal, {})[acl_id] = acl
+        if acl.pattern_type == PatternType.PREFIXED:
+            self._prefix_lengths[len(acl.resource_name)] += 1
+
+    def _remove(self, acl_id: bytes, acl: Acl) -> None:
+        pattern = acl.resource_type, acl.pattern_type, acl.resource_name
+        by_principal = self._by_pattern[pattern]
+        del by_principal[acl.principal][acl_id]
+        if not by_principal[acl.principal]:
+            del by_principal[acl.principal]
+        if not by_principal:
+            del self._by_pattern[pattern]
+        if acl.pattern_type == PatternType.PREFIXED:
+            length = len(acl.resource_name)
+            self._prefix_lengths[length] -= 1
+            if not self._prefix_lengths[length]:
+                del self._prefix_lengths[length]
+
+
+def _select_acls(by_principal: dict[str, dict[bytes, Acl]], principal: str, host: str) -> Iterator[Acl]:
+    """Yield the ACLs of one resource pattern that apply to a client."""
+    for name in (principal, WILDCARD_PRINCIPAL):
+        if name in by_principal:
+            yield from (acl for acl in by_principal[name].values() if acl.host in (host, WILDCARD))
+
+
+def _to_java_address(host: str) -> str:
+    """Format an address as Java does, because Kafka compares hosts as strings: "::1" is "0:0:0:0:0:0:0:1"."""
+    if ":" not in host:
+        return host
+    return ":".join(f"{int(group, 16):x}" for group in IPv6Address(host.partition("%")[0]).exploded.split(":"))
