@@ -172,6 +172,26 @@ class ConfigResolver:
                     _logger.warning("ignoring listener config error=%s", error)
         return by_listener
 
+    def get_for_listener(self, name: str, listener: str, mechanism: str | None = None) -> Any:
+        """Return a key's parsed value for one listener. A listener-prefixed value takes precedence in any layer.
+
+        Args:
+            name: Broker key without a prefix.
+            listener: The listener name.
+            mechanism: A SASL mechanism, whose prefixed value takes precedence over the listener's.
+
+        Raises:
+            KeyError: The key is unknown.
+            InvalidConfig: The prefixed value is invalid.
+        """
+        prefix = f"{LISTENER_PREFIX}{listener.lower()}."
+        names = (prefix + name,) if mechanism is None else (f"{prefix}{mechanism.lower()}.{name}", prefix + name)
+        for full_name in names:
+            for _, layer in self._layers:
+                if full_name in layer:
+                    return BROKER_KEYS[name].parse(layer[full_name])
+        return self.get(name)
+
     def resolve(self, name: str, topic_overrides: Mapping[str, str] | None = None) -> EffectiveValue:
         """Return a key's effective value with its source and synonyms.
 
