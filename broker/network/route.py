@@ -13,7 +13,14 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from odradek.broker.quota.clients import RequestQuotas
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_RESOURCE_NAME, Permission
+from odradek.broker.security.acl import (
+    ALL_AUTHORIZED_OPERATIONS,
+    ANONYMOUS_PRINCIPAL,
+    CLUSTER_DESCRIBE,
+    CLUSTER_RESOURCE_NAME,
+    Permission,
+    ResourceType,
+)
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
@@ -93,6 +100,23 @@ class RequestContext:
         return authorizer is None or authorizer.authorize(
             self.principal, self.client_host, permission, name, self.api_key if audit else None
         )
+
+    def authorized_operations(self, resource_type: ResourceType, name: str) -> int:
+        """Return the bit field of the operations that the client may perform on a resource (KIP-430).
+
+        Args:
+            resource_type: TOPIC, GROUP or CLUSTER.
+            name: The resource name.
+        """
+        if self.authorizer is None:
+            return ALL_AUTHORIZED_OPERATIONS[resource_type]
+        return self.authorizer.authorized_operations(self.principal, self.client_host, resource_type, name)
+
+    def cluster_authorized_operations(self) -> int:
+        """Return the bit field of the client's operations on the cluster, or 0 if it may not describe the cluster."""
+        if not self.is_authorized(CLUSTER_DESCRIBE):
+            return 0
+        return self.authorized_operations(ResourceType.CLUSTER, CLUSTER_RESOURCE_NAME)
 
 
 class EncodedResponse(NamedTuple):

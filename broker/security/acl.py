@@ -130,3 +130,9 @@ SUPPORTED_PERMISSIONS: Final[Mapping[ResourceType, tuple[Permission, ...]]] = {
     ),
 }
 """The permissions that an authorized-operations field reports (KIP-430)."""
+
+ALL_AUTHORIZED_OPERATIONS: Final[Mapping[ResourceType, int]] = {
+    resource_type: sum(1 << permission.operation for permission in permissions)
+    for resource_type, permissions in SUPPORTED_PERMISSIONS.items()
+}
+"""The value of an authorized-operations field if every operation is allowed."""
