@@ -15,7 +15,7 @@ import resource
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -356,6 +356,24 @@ def get_direct_io_alignment(fd: int) -> int | None:
     if not mask & _STATX_DIOALIGN or not memory_alignment or resource.getpagesize() % memory_alignment:
         return None
     return offset_alignment or None
+
+
+@contextmanager
+def memory_file(content: bytes) -> Iterator[str]:
+    """Yield a path from which this process can read some bytes.
+
+    On Linux the file exists only in memory. Elsewhere it is a private temporary file, so encrypt any secret first.
+    """
+    if sys.platform == "linux" and hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("odradek"), "wb", buffering=0) as file:
+            file.write(content)
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        import tempfile
+
+        with tempfile.NamedTemporaryFile(buffering=0) as temporary:
+            temporary.write(content)
+            yield temporary.name
 
 
 # --- process limits and statistics ---
