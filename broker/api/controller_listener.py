@@ -4,22 +4,30 @@ The controller runs in the broker process, so it shares the broker's handlers. O
 differ: they list the controllers and this listener's APIs. Inter-node APIs are not supported because there is only one
 node.
 
+As in Kafka, two requests need more here than on a broker listener: DescribeCluster needs ALTER on the cluster, and
+changing a log level needs CLUSTER_ACTION.
+
 See the `listeners` field of Kafka's request schemas, ControllerApis and AuthHelper.computeDescribeClusterResponse.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 
+from odradek.broker.api.admin.authorization import authorize
+from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.metadata import (
     AUTHORIZED_OPERATIONS_OMITTED,
-    CLUSTER_AUTHORIZED_OPERATIONS,
     CONTROLLER_ENDPOINT_TYPE,
     build_endpoint_type_error,
 )
 from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
+from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.describe_cluster import (
     DescribeClusterBroker,
@@ -60,12 +68,18 @@ class ControllerDescribeClusterApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster),)
+        return (
+            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster, permissions=(CLUSTER_ALTER, CLUSTER_DESCRIBE)),
+        )
 
     async def describe_cluster(
         self, request: DescribeClusterRequest, context: RequestContext
     ) -> DescribeClusterResponse:
         """Return this node as the only controller, with the advertised address of the request's listener."""
+        try:
+            authorize(context, CLUSTER_ALTER)
+        except MetadataError as exc:
+            return DescribeClusterResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         if request.endpoint_type != CONTROLLER_ENDPOINT_TYPE:
             return build_endpoint_type_error(request.endpoint_type, CONTROLLER_ENDPOINT_TYPE, context.api_version)
         listener = context.listener
@@ -78,7 +92,7 @@ class ControllerDescribeClusterApi:
                     broker_id=self._node_id, host=listener.advertised_host, port=listener.advertised_port
                 )
             ],
-            cluster_authorized_operations=CLUSTER_AUTHORIZED_OPERATIONS
+            cluster_authorized_operations=context.cluster_authorized_operations()
             if request.include_cluster_authorized_operations
             else AUTHORIZED_OPERATIONS_OMITTED,
         )
@@ -100,6 +114,12 @@ def build_controller_handler_table(
     routes: dict[ApiKey, Route] = {
         key: broker_routes[key] for key in APIS_SHARED_WITH_BROKER_LISTENERS & broker_routes.keys()
     }
+    if (route := routes.get(ApiKey.INCREMENTAL_ALTER_CONFIGS)) is not None:
+        routes[route.api_key] = replace(
+            route,
+            handler=partial(route.handler, logger_permission=CLUSTER_ACTION),  # type: ignore[call-arg]
+            permissions=(*(route.permissions or ()), CLUSTER_ACTION),
+        )
     routes.update(
         build_handler_table((ControllerDescribeClusterApi(image, node_id), ApiVersionsApi(lambda: routes, image)))
     )

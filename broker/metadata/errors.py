@@ -97,6 +97,27 @@ class SecurityDisabled(MetadataError):
     """No authorizer is configured (SECURITY_DISABLED)."""
 
 
+class TopicAuthorizationFailed(MetadataError):
+    """The client lacks a permission on the topic (TOPIC_AUTHORIZATION_FAILED)."""
+
+    def __init__(self, message: str = "Topic authorization failed.") -> None:
+        super().__init__(message)
+
+
+class GroupAuthorizationFailed(MetadataError):
+    """The client lacks a permission on the group (GROUP_AUTHORIZATION_FAILED)."""
+
+    def __init__(self, message: str = "Group authorization failed.") -> None:
+        super().__init__(message)
+
+
+class ClusterAuthorizationFailed(MetadataError):
+    """The client lacks a permission on the cluster (CLUSTER_AUTHORIZATION_FAILED)."""
+
+    def __init__(self, message: str = "Cluster authorization failed.") -> None:
+        super().__init__(message)
+
+
 class InvalidConfiguration(MetadataError):
     """The config key, value or operation is invalid (INVALID_CONFIG)."""
 

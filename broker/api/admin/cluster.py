@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.brokers import plan_unregister_broker
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
@@ -24,6 +25,7 @@ from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect
+from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
@@ -67,13 +69,17 @@ class ClusterAdminApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_QUORUM, 0, 2, self.describe_quorum),
-            Route(ApiKey.UPDATE_FEATURES, 0, 2, self.update_features),
-            Route(ApiKey.UNREGISTER_BROKER, 0, 0, self.unregister_broker),
+            Route(ApiKey.DESCRIBE_QUORUM, 0, 2, self.describe_quorum, permissions=(CLUSTER_DESCRIBE,)),
+            Route(ApiKey.UPDATE_FEATURES, 0, 2, self.update_features, permissions=(CLUSTER_ALTER,)),
+            Route(ApiKey.UNREGISTER_BROKER, 0, 0, self.unregister_broker, permissions=(CLUSTER_ALTER,)),
         )
 
     async def describe_quorum(self, request: DescribeQuorumRequest, context: RequestContext) -> DescribeQuorumResponse:
         """Describe the quorum of the metadata partition."""
+        try:
+            authorize(context, CLUSTER_DESCRIBE)
+        except MetadataError as exc:
+            return DescribeQuorumResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         requested_partitions = [
             (topic.topic_name, entry.partition_index) for topic in request.topics for entry in topic.partitions
         ]
@@ -118,6 +124,7 @@ class ClusterAdminApi:
         )
         node_id = self._controller.voter.node_id
         try:
+            authorize(context, CLUSTER_ALTER)
             await self._controller.execute(
                 lambda image: plan_update_features(image, updates, node_id),
                 validate_only=request.validate_only,
@@ -136,6 +143,7 @@ class ClusterAdminApi:
         """Remove the registration of a decommissioned broker."""
         node_id = self._controller.voter.node_id
         try:
+            authorize(context, CLUSTER_ALTER)
             await self._controller.execute(lambda image: plan_unregister_broker(image, request.broker_id, node_id))
         except MetadataError as exc:
             return UnregisterBrokerResponse(error_code=to_error_code(exc, context), error_message=str(exc))

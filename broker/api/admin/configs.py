@@ -18,6 +18,8 @@ AlterConfigs (key 33), versions 0 to 2, and IncrementalAlterConfigs (key 44), ve
 - A change is durable, in effect and visible in DescribeConfigs before the response is sent.
 - Log levels are local to this process. They are not persisted and revert on restart.
 - An unknown operation type gets INVALID_REQUEST for every resource type. Kafka skips this check for topics.
+- A broker config change is authorized before its broker id and values are validated. Kafka's broker listeners validate
+  first, which lets any client probe the broker's config and files.
 
 See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
 """
@@ -25,11 +27,18 @@ See Kafka's ConfigHelper, ConfigAdminManager and RuntimeLoggerManager.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
 
+from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.metadata.controller.configs import AlterConfigResult, ConfigChange, ResourceChange
+from odradek.broker.metadata.controller.configs import (
+    AlterConfigResult,
+    ConfigChange,
+    ResourceChange,
+    check_well_formed,
+)
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest, MetadataError, UnknownTopicOrPartition
 from odradek.broker.metadata.image import (
@@ -43,6 +52,15 @@ from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime import loggers
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import (
+    CLUSTER_ALTER_CONFIGS,
+    CLUSTER_DESCRIBE_CONFIGS,
+    GROUP_ALTER_CONFIGS,
+    GROUP_DESCRIBE_CONFIGS,
+    TOPIC_ALTER_CONFIGS,
+    TOPIC_DESCRIBE_CONFIGS,
+    Permission,
+)
 from odradek.config.definition import AlterConfigOpType
 from odradek.config.describe import (
     TYPE_UNKNOWN,
@@ -82,6 +100,13 @@ BROKER_LOGGER_RESOURCE = 8
 RESOURCE_TYPES = (TOPIC_RESOURCE, BROKER_RESOURCE, BROKER_LOGGER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE)
 FIRST_VERSION_WITH_RESOURCE_TYPES = 1
 
+_DESCRIBE_PERMISSIONS = {
+    TOPIC_RESOURCE: TOPIC_DESCRIBE_CONFIGS,
+    GROUP_RESOURCE: GROUP_DESCRIBE_CONFIGS,
+}
+_ALTER_PERMISSIONS = {TOPIC_RESOURCE: TOPIC_ALTER_CONFIGS, GROUP_RESOURCE: GROUP_ALTER_CONFIGS}
+"""Every other resource type needs the same operation on the cluster."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -104,8 +129,22 @@ class DescribeConfigsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_CONFIGS, 1, 4, self.describe_configs, is_listing=True),
-            Route(ApiKey.LIST_CONFIG_RESOURCES, 0, 1, self.list_config_resources, is_listing=True),
+            Route(
+                ApiKey.DESCRIBE_CONFIGS,
+                1,
+                4,
+                self.describe_configs,
+                permissions=(*_DESCRIBE_PERMISSIONS.values(), CLUSTER_DESCRIBE_CONFIGS),
+                is_listing=True,
+            ),
+            Route(
+                ApiKey.LIST_CONFIG_RESOURCES,
+                0,
+                1,
+                self.list_config_resources,
+                permissions=(CLUSTER_DESCRIBE_CONFIGS,),
+                is_listing=True,
+            ),
         )
 
     async def describe_configs(
@@ -131,6 +170,8 @@ class DescribeConfigsApi:
         self, request: ListConfigResourcesRequest, context: RequestContext
     ) -> ListConfigResourcesResponse:
         """List the config resources of the requested types."""
+        if not context.is_authorized(CLUSTER_DESCRIBE_CONFIGS):
+            return ListConfigResourcesResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         if context.api_version < FIRST_VERSION_WITH_RESOURCE_TYPES:
             requested_types: Collection[int] = (CLIENT_METRICS_RESOURCE,)
         else:
@@ -160,6 +201,9 @@ class DescribeConfigsApi:
             resource_type=resource.resource_type, resource_name=resource.resource_name, error_message=None
         )
         try:
+            if resource.resource_type in RESOURCE_TYPES:
+                permission = _DESCRIBE_PERMISSIONS.get(resource.resource_type, CLUSTER_DESCRIBE_CONFIGS)
+                authorize(context, permission, resource.resource_name)
             entries = self._get_config_entries(
                 resource.resource_type, resource.resource_name, dict.fromkeys(resource.configuration_keys or ()) or None
             )
@@ -256,9 +300,10 @@ class AlterConfigsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
+        permissions = (*_ALTER_PERMISSIONS.values(), CLUSTER_ALTER_CONFIGS)
         return (
-            Route(ApiKey.ALTER_CONFIGS, 0, 2, self.alter_configs),
-            Route(ApiKey.INCREMENTAL_ALTER_CONFIGS, 0, 1, self.incremental_alter_configs),
+            Route(ApiKey.ALTER_CONFIGS, 0, 2, self.alter_configs, permissions=permissions),
+            Route(ApiKey.INCREMENTAL_ALTER_CONFIGS, 0, 1, self.incremental_alter_configs, permissions=permissions),
         )
 
     async def alter_configs(self, request: AlterConfigsRequest, context: RequestContext) -> AlterConfigsResponse:
@@ -272,7 +317,7 @@ class AlterConfigsApi:
             async for resource in sliced(request.resources)
         ]
         responses = []
-        async for result in sliced(await self._alter(resource_changes, validate_only=request.validate_only)):
+        async for result in sliced(await self._alter(resource_changes, context, validate_only=request.validate_only)):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -283,9 +328,12 @@ class AlterConfigsApi:
         return AlterConfigsResponse(responses=responses)
 
     async def incremental_alter_configs(
-        self, request: IncrementalAlterConfigsRequest, context: RequestContext
+        self,
+        request: IncrementalAlterConfigsRequest,
+        context: RequestContext,
+        logger_permission: Permission = CLUSTER_ALTER_CONFIGS,
     ) -> IncrementalAlterConfigsResponse:
-        """Alter individual config keys of each resource."""
+        """Alter individual config keys of each resource. Changing a log level needs `logger_permission`."""
         resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
@@ -298,7 +346,8 @@ class AlterConfigsApi:
             async for resource in sliced(request.resources)
         ]
         responses = []
-        async for result in sliced(await self._alter(resource_changes, validate_only=request.validate_only)):
+        results = await self._alter(resource_changes, context, logger_permission, validate_only=request.validate_only)
+        async for result in sliced(results):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -309,6 +358,29 @@ class AlterConfigsApi:
         return IncrementalAlterConfigsResponse(responses=responses)
 
     async def _alter(
+        self,
+        resource_changes: Sequence[ResourceChange],
+        context: RequestContext,
+        logger_permission: Permission = CLUSTER_ALTER_CONFIGS,
+        *,
+        validate_only: bool,
+    ) -> list[AlterConfigResult]:
+        """Apply the authorized changes and return all results in request order."""
+        if context.authorizer is None:
+            return await self._apply(resource_changes, validate_only=validate_only)
+        counts = Counter(await collect(change.resource for change in resource_changes))
+        errors = await collect(
+            _authorize_change(change, counts[change.resource], context, logger_permission)
+            for change in resource_changes
+        )
+        authorized = [change for change, error in zip(resource_changes, errors, strict=True) if error is None]
+        results = iter(await self._apply(authorized, validate_only=validate_only))
+        return await collect(
+            next(results) if error is None else AlterConfigResult(change.resource, error)
+            for change, error in zip(resource_changes, errors, strict=True)
+        )
+
+    async def _apply(
         self, resource_changes: Sequence[ResourceChange], *, validate_only: bool
     ) -> list[AlterConfigResult]:
         """Apply the changes and return their results in request order.
@@ -359,6 +431,28 @@ class AlterConfigsApi:
             raise InvalidRequest(f"Unexpected node id. Expected {self._node_id}, but received {name}")
         for change in resource_change.changes:
             _validate_logger_change(change)
+
+
+def _authorize_change(
+    resource_change: ResourceChange, occurrence_count: int, context: RequestContext, logger_permission: Permission
+) -> MetadataError | None:
+    """Return None if a change is authorized, or else its error. As in Kafka, a malformed change is reported as such."""
+    resource_type, name = resource_change.resource
+    if _is_logger_change(resource_change):
+        permission = logger_permission
+    elif resource_type in RESOURCE_TYPES and resource_type != BROKER_LOGGER_RESOURCE:
+        permission = _ALTER_PERMISSIONS.get(resource_type, CLUSTER_ALTER_CONFIGS)
+    else:
+        return InvalidRequest(f"Unknown resource type {resource_type}")
+    try:
+        authorize(context, permission, name)
+    except MetadataError as denial:
+        try:
+            check_well_formed(resource_change, occurrence_count)
+        except MetadataError as exc:
+            return exc.detached()
+        return denial.detached()
+    return None
 
 
 def _is_logger_change(resource_change: ResourceChange) -> bool:

@@ -31,11 +31,13 @@ from typing import NamedTuple
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.executors import RunIo
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.views import LONG_MAX
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_replica_log_dirs import (
     AlterReplicaLogDir,
@@ -89,12 +91,14 @@ class AlterLogDirsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.ALTER_REPLICA_LOG_DIRS, 1, 2, self.alter_replica_log_dirs),)
+        return (Route(ApiKey.ALTER_REPLICA_LOG_DIRS, 1, 2, self.alter_replica_log_dirs, permissions=(CLUSTER_ALTER,)),)
 
     async def alter_replica_log_dirs(
         self, request: AlterReplicaLogDirsRequest, context: RequestContext
     ) -> AlterReplicaLogDirsResponse:
         """Start moving each partition to its requested log directory, in batches."""
+        if not context.is_authorized(CLUSTER_ALTER):
+            return await _build_unauthorized_response(request)
         context.continues_after_disconnect = True
         topics: dict[str, AlterReplicaLogDirTopicResult] = {}
         destinations = iter((await _collect_destinations(request.dirs)).items())
@@ -117,6 +121,21 @@ class AlterLogDirsApi:
             await self._alter_log_dir(tp, path)
         except Exception as failure:
             result.error_code = to_error_code(failure, context)
+
+
+async def _build_unauthorized_response(request: AlterReplicaLogDirsRequest) -> AlterReplicaLogDirsResponse:
+    def build_result(partition_index: int) -> AlterReplicaLogDirPartitionResult:
+        return AlterReplicaLogDirPartitionResult(
+            partition_index=partition_index, error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+        )
+
+    return AlterReplicaLogDirsResponse(
+        results=await collect(
+            AlterReplicaLogDirTopicResult(topic_name=topic.name, partitions=lazy_map(build_result, topic.partitions))
+            for entry in request.dirs
+            for topic in entry.topics
+        )
+    )
 
 
 async def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
@@ -151,12 +170,18 @@ class DescribeLogDirsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs, is_listing=True),)
+        return (
+            Route(
+                ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs, permissions=(CLUSTER_DESCRIBE,), is_listing=True
+            ),
+        )
 
     async def describe_log_dirs(
         self, request: DescribeLogDirsRequest, context: RequestContext
     ) -> DescribeLogDirsResponse:
         """Describe every log directory and the requested partitions in it."""
+        if not context.is_authorized(CLUSTER_DESCRIBE):
+            return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         requested = None if request.topics is None else await self._filter_existing(request.topics)
         disk_spaces = await asyncio.gather(*map(self._get_disk_space, self._log_manager.dirs), return_exceptions=True)
         # Build `results` last. Otherwise a directory that failed in between would be reported as healthy but empty.

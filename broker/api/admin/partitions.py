@@ -30,6 +30,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
+from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.elections import (
     ElectionResult,
@@ -46,7 +47,10 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, TOPIC_DELETE
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
     AlterPartitionReassignmentsResponse,
@@ -98,7 +102,7 @@ class DeleteRecordsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.DELETE_RECORDS, 0, 2, self.delete_records),)
+        return (Route(ApiKey.DELETE_RECORDS, 0, 2, self.delete_records, permissions=(TOPIC_DELETE,)),)
 
     async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
         """Delete each partition's records before the requested offset."""
@@ -107,11 +111,15 @@ class DeleteRecordsApi:
         topics, time_slice = [], TimeSlice()
         async for topic in sliced(request.topics, time_slice):
             results = []
+            is_authorized = context.is_authorized(TOPIC_DELETE, topic.name)
             async for requested in sliced(topic.partitions, time_slice):
                 result = DeleteRecordsPartitionResult(
                     partition_index=requested.partition_index, low_watermark=NO_LOW_WATERMARK
                 )
                 results.append(result)
+                if not is_authorized:
+                    result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                    continue
                 try:
                     accepted.append((await self._delete(topic.name, requested, deadline), result))
                     context.continues_after_disconnect = True
@@ -157,19 +165,20 @@ class ElectLeadersApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.ELECT_LEADERS, 0, 2, self.elect_leaders),)
+        return (Route(ApiKey.ELECT_LEADERS, 0, 2, self.elect_leaders, permissions=(CLUSTER_ALTER,)),)
 
     async def elect_leaders(self, request: ElectLeadersRequest, context: RequestContext) -> ElectLeadersResponse:
         """Elect leaders for the requested partitions, or for all partitions if the list is null."""
         requested = request.topic_partitions
         if requested is None:
             return await self._elect_all_partitions(request, context)
-        if not requested:
-            return ElectLeadersResponse()
         partitions = await collect(
             TopicPartition(topic.topic, partition_index) for topic in requested for partition_index in topic.partitions
         )
         try:
+            authorize(context, CLUSTER_ALTER)
+            if not requested:
+                return ElectLeadersResponse()
             election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
                 lambda image: plan_elections(image, election_type, partitions), size=len(partitions)
@@ -195,6 +204,7 @@ class ElectLeadersApi:
         self, request: ElectLeadersRequest, context: RequestContext
     ) -> ElectLeadersResponse:
         try:
+            authorize(context, CLUSTER_ALTER)
             election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
                 lambda image: plan_elections(image, election_type, list(all_partitions(image))),
@@ -236,14 +246,30 @@ class ReassignmentsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 0, 1, self.alter_partition_reassignments),
-            Route(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0, 0, self.list_partition_reassignments),
+            Route(
+                ApiKey.ALTER_PARTITION_REASSIGNMENTS,
+                0,
+                1,
+                self.alter_partition_reassignments,
+                permissions=(CLUSTER_ALTER,),
+            ),
+            Route(
+                ApiKey.LIST_PARTITION_REASSIGNMENTS,
+                0,
+                0,
+                self.list_partition_reassignments,
+                permissions=(CLUSTER_DESCRIBE,),
+            ),
         )
 
     async def alter_partition_reassignments(
         self, request: AlterPartitionReassignmentsRequest, context: RequestContext
     ) -> AlterPartitionReassignmentsResponse:
         """Start or cancel partition reassignments."""
+        try:
+            authorize(context, CLUSTER_ALTER)
+        except MetadataError as exc:
+            return _build_alter_error_response(request, to_error_code(exc, context), str(exc))
         if not request.topics:
             return AlterPartitionReassignmentsResponse(error_message="")
         reassignments = await collect(
@@ -282,11 +308,54 @@ class ReassignmentsApi:
         self, request: ListPartitionReassignmentsRequest, context: RequestContext
     ) -> ListPartitionReassignmentsResponse:
         """List ongoing reassignments for the requested partitions, or for all if the list is null."""
+        try:
+            authorize(context, CLUSTER_DESCRIBE)
+        except MetadataError as exc:
+            return _build_list_error_response(request, to_error_code(exc, context), str(exc))
         image = self._image()
         ongoing = list(list_reassignments(image, None)) if request.topics is None else []
         async for topic in sliced(request.topics or ()):
             ongoing += list_reassignments(image, [(topic.name, topic.partition_indexes)])
         return ListPartitionReassignmentsResponse(error_message=None, topics=_group_reassignments_by_topic(ongoing))
+
+
+def _build_alter_error_response(
+    request: AlterPartitionReassignmentsRequest, code: ErrorCode, message: str
+) -> AlterPartitionReassignmentsResponse:
+    return AlterPartitionReassignmentsResponse(
+        error_code=code,
+        error_message=message,
+        responses=lazy_map(
+            lambda topic: ReassignableTopicResponse(
+                name=topic.name,
+                partitions=lazy_map(
+                    lambda partition: ReassignablePartitionResponse(
+                        partition_index=partition.partition_index, error_code=code, error_message=message
+                    ),
+                    topic.partitions,
+                ),
+            ),
+            request.topics,
+        ),
+    )
+
+
+def _build_list_error_response(
+    request: ListPartitionReassignmentsRequest, code: ErrorCode, message: str
+) -> ListPartitionReassignmentsResponse:
+    return ListPartitionReassignmentsResponse(
+        error_code=code,
+        error_message=message,
+        topics=lazy_map(
+            lambda topic: OngoingTopicReassignment(
+                name=topic.name,
+                partitions=lazy_map(
+                    lambda index: OngoingPartitionReassignment(partition_index=index), topic.partition_indexes
+                ),
+            ),
+            request.topics or (),
+        ),
+    )
 
 
 def _build_reassignment_result(

@@ -16,6 +16,7 @@ import ipaddress
 from collections.abc import Callable, Iterable
 from itertools import islice
 
+from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.access import QuotaEntity, quota_entity
 from odradek.broker.metadata.controller.quorum_controller import Controller
@@ -32,6 +33,7 @@ from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import CLUSTER_ALTER_CONFIGS, CLUSTER_DESCRIBE_CONFIGS
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.messages.alter_client_quotas import (
@@ -67,8 +69,15 @@ class ClientQuotasApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_CLIENT_QUOTAS, 0, 1, self.describe_client_quotas, is_listing=True),
-            Route(ApiKey.ALTER_CLIENT_QUOTAS, 0, 1, self.alter_client_quotas),
+            Route(
+                ApiKey.DESCRIBE_CLIENT_QUOTAS,
+                0,
+                1,
+                self.describe_client_quotas,
+                permissions=(CLUSTER_DESCRIBE_CONFIGS,),
+                is_listing=True,
+            ),
+            Route(ApiKey.ALTER_CLIENT_QUOTAS, 0, 1, self.alter_client_quotas, permissions=(CLUSTER_ALTER_CONFIGS,)),
         )
 
     async def describe_client_quotas(
@@ -80,6 +89,7 @@ class ClientQuotasApi:
             for component in request.components
         )
         try:
+            authorize(context, CLUSTER_DESCRIBE_CONFIGS)
             entries = await collect(
                 EntryData(
                     entity=[EntityData(entity_type=entity_type, entity_name=name) for entity_type, name in entity],
@@ -108,8 +118,9 @@ class ClientQuotasApi:
             )
             async for entry in sliced(request.entries)
         ]
-        unresolvable_hosts = await _find_unresolvable_hosts(alteration.entity for alteration in alterations)
         try:
+            authorize(context, CLUSTER_ALTER_CONFIGS)
+            unresolvable_hosts = await _find_unresolvable_hosts(alteration.entity for alteration in alterations)
             results = await self._controller.execute(
                 lambda image: plan_alter_quotas(image, alterations, unresolvable_hosts),
                 validate_only=request.validate_only,

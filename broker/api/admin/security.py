@@ -3,8 +3,8 @@
 DescribeAcls (key 29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3:
 
 - v1 adds pattern types, v2 is flexible, and v3 adds the user resource type.
-- Without `authorizer.class.name`, every request fails with SECURITY_DISABLED. With it, ACLs are stored and listed but
-  not enforced, which the operator must accept in `odradek.allow.unsupported`.
+- Without `authorizer.class.name`, every request fails with SECURITY_DISABLED.
+- A change is enforced, also on open connections, before the response is sent.
 - An unknown enum value (such as resource type 0) gets INVALID_REQUEST in CreateAcls and DeleteAcls, and matches nothing
   in DescribeAcls. Kafka closes the connection or fails the request instead.
 
@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.acls import (
     AclDeleteResult,
@@ -43,7 +44,7 @@ from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
-from odradek.broker.security.acl import Acl
+from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -90,14 +91,35 @@ class ScramCredentialsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, 0, 0, self.describe_user_scram_credentials, is_listing=True),
-            Route(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, 0, 0, self.alter_user_scram_credentials),
+            Route(
+                ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
+                0,
+                0,
+                self.describe_user_scram_credentials,
+                permissions=(CLUSTER_DESCRIBE,),
+                is_listing=True,
+            ),
+            Route(
+                ApiKey.ALTER_USER_SCRAM_CREDENTIALS,
+                0,
+                0,
+                self.alter_user_scram_credentials,
+                permissions=(CLUSTER_ALTER,),
+            ),
         )
 
     async def describe_user_scram_credentials(
         self, request: DescribeUserScramCredentialsRequest, context: RequestContext
     ) -> DescribeUserScramCredentialsResponse:
         """Return each user's SCRAM mechanisms and iteration counts."""
+        try:
+            authorize(context, CLUSTER_DESCRIBE)
+        except MetadataError as exc:
+            code, message = to_error_code(exc, context), str(exc)
+            denied = DescribeUserScramCredentialsResult(error_code=code, error_message=message)
+            return DescribeUserScramCredentialsResponse(
+                error_code=code, error_message=message, results=[denied] * len(request.users or ())
+            )
         users = None if request.users is None else [user.name for user in request.users]
         return DescribeUserScramCredentialsResponse(
             error_message=None,
@@ -117,6 +139,7 @@ class ScramCredentialsApi:
             for entry in request.upsertions
         )
         try:
+            authorize(context, CLUSTER_ALTER)
             results = await self._controller.execute(
                 lambda image: plan_alter_credentials(image, deletions, upsertions),
                 size=len(deletions) + len(upsertions),
@@ -208,16 +231,19 @@ class AclsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls, is_listing=True),
-            Route(ApiKey.CREATE_ACLS, 1, 3, self.create_acls),
-            Route(ApiKey.DELETE_ACLS, 1, 3, self.delete_acls),
+            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls, permissions=(CLUSTER_DESCRIBE,), is_listing=True),
+            Route(ApiKey.CREATE_ACLS, 1, 3, self.create_acls, permissions=(CLUSTER_ALTER,)),
+            Route(ApiKey.DELETE_ACLS, 1, 3, self.delete_acls, permissions=(CLUSTER_ALTER,)),
         )
 
     async def describe_acls(self, request: DescribeAclsRequest, context: RequestContext) -> DescribeAclsResponse:
         """Return the ACLs that match the filter, grouped by resource."""
-        if not self._has_authorizer:
-            error = SecurityDisabled("No Authorizer is configured on the broker")
-            return DescribeAclsResponse(error_code=to_error_code(error, context), error_message=str(error))
+        try:
+            if not self._has_authorizer:
+                raise SecurityDisabled("No Authorizer is configured on the broker")
+            authorize(context, CLUSTER_DESCRIBE)
+        except MetadataError as exc:
+            return DescribeAclsResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         acl_filter = AclFilter(
             request.resource_type_filter,
             request.resource_name_filter,
@@ -260,7 +286,7 @@ class AclsApi:
         )
         errors: list[MetadataError | None]
         try:
-            self._require_authorizer()
+            self._authorize_change(context)
             errors = await self._controller.execute(
                 lambda image: plan_create_acls(image, acls, self._new_acl_id), size=len(acls)
             )
@@ -283,7 +309,7 @@ class AclsApi:
             for acl_filter in request.filters
         )
         try:
-            self._require_authorizer()
+            self._authorize_change(context)
             results = await self._controller.execute(
                 lambda image: plan_delete_acls(image, filters), size=len(filters) * (1 + len(self._image().access.acls))
             )
@@ -293,9 +319,10 @@ class AclsApi:
             filter_results=lazy_map(lambda result: _build_filter_result(result, context), results)
         )
 
-    def _require_authorizer(self) -> None:
+    def _authorize_change(self, context: RequestContext) -> None:
         if not self._has_authorizer:
             raise SecurityDisabled("No Authorizer is configured.")
+        authorize(context, CLUSTER_ALTER)
 
 
 def _build_creation_result(error: MetadataError | None, context: RequestContext) -> AclCreationResult:

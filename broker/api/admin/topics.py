@@ -11,21 +11,35 @@ are rejected. In earlier versions the operations succeed, and the client is thro
 Each topic succeeds or fails independently. A change is durable and visible in Metadata before the response is sent, so
 `timeout_ms` is ignored.
 
+CREATE or DELETE on the cluster applies to every topic and overrides the topic's own ACLs, including DENY rules.
+
 See Kafka's ControllerApis.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.partitions import NewPartitions
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.controller.result import ChargeMutationQuota, unlimited_quota
-from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopic, TopicToDelete
-from odradek.broker.metadata.errors import MetadataError, TopicDeletionDisabled
+from odradek.broker.metadata.controller.topics import CreateTopicResult, DeletionAccess, NewTopic, TopicToDelete
+from odradek.broker.metadata.errors import MetadataError, TopicAuthorizationFailed, TopicDeletionDisabled
+from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import (
+    CLUSTER_CREATE,
+    CLUSTER_DELETE,
+    TOPIC_ALTER,
+    TOPIC_CREATE,
+    TOPIC_DELETE,
+    TOPIC_DESCRIBE,
+    TOPIC_DESCRIBE_CONFIGS,
+    Permission,
+)
 from odradek.config.describe import ConfigEntry
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
@@ -71,22 +85,40 @@ class TopicsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.CREATE_TOPICS, 2, 7, self.create_topics),
-            Route(ApiKey.DELETE_TOPICS, 1, 6, self.delete_topics),
-            Route(ApiKey.CREATE_PARTITIONS, 0, 3, self.create_partitions),
+            Route(
+                ApiKey.CREATE_TOPICS,
+                2,
+                7,
+                self.create_topics,
+                permissions=(CLUSTER_CREATE, TOPIC_CREATE, TOPIC_DESCRIBE_CONFIGS),
+            ),
+            Route(
+                ApiKey.DELETE_TOPICS,
+                1,
+                6,
+                self.delete_topics,
+                permissions=(CLUSTER_DELETE, TOPIC_DELETE, TOPIC_DESCRIBE),
+            ),
+            Route(ApiKey.CREATE_PARTITIONS, 0, 3, self.create_partitions, permissions=(TOPIC_ALTER,)),
         )
 
     async def create_topics(self, request: CreateTopicsRequest, context: RequestContext) -> CreateTopicsResponse:
         """Create topics, or only validate the request if validate_only is set."""
+        denied: Mapping[str, MetadataError] = {}
+        if not context.is_authorized(CLUSTER_CREATE, audit=False):
+            names = (topic.name for topic in request.topics if topic.name != CLUSTER_METADATA)
+            denied = await _find_denied_topics(names, TOPIC_CREATE, context)
         try:
             results = await self._controller.create_topics(
-                await collect(_to_new_topic(topic) for topic in request.topics),
+                await collect(_to_new_topic(topic) for topic in request.topics if topic.name not in denied),
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_VERSION_WITH_STRICT_QUOTA),
             )
         except MetadataError as exc:
-            names = dict.fromkeys(topic.name for topic in request.topics)
-            results = await collect(CreateTopicResult(name, error=exc) for name in names)
+            distinct_names = dict.fromkeys(topic.name for topic in request.topics)
+            results = await collect(CreateTopicResult(name, error=exc) for name in distinct_names)
+        else:
+            results += await collect(CreateTopicResult(name, error=error) for name, error in denied.items())
         return CreateTopicsResponse(topics=lazy_map(lambda result: self._build_create_result(result, context), results))
 
     async def delete_topics(self, request: DeleteTopicsRequest, context: RequestContext) -> DeleteTopicsResponse:
@@ -97,7 +129,9 @@ class TopicsApi:
             topics_to_delete = await collect(TopicToDelete(name) for name in request.topic_names)
         try:
             results = await self._controller.delete_topics(
-                topics_to_delete, charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA)
+                topics_to_delete,
+                access=await self._get_deletion_access(topics_to_delete, context),
+                charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA),
             )
         except MetadataError as exc:
             code, message = _to_code_and_message(exc, context)
@@ -126,6 +160,7 @@ class TopicsApi:
         self, request: CreatePartitionsRequest, context: RequestContext
     ) -> CreatePartitionsResponse:
         """Add partitions to topics, or only validate the request if validate_only is set."""
+        denied = await _find_denied_topics((topic.name for topic in request.topics), TOPIC_ALTER, context)
         requested = await collect(
             NewPartitions(
                 topic.name,
@@ -135,6 +170,7 @@ class TopicsApi:
                 else tuple(tuple(assignment.broker_ids) for assignment in topic.assignments),
             )
             for topic in request.topics
+            if topic.name not in denied
         )
         try:
             results = await self._controller.create_partitions(
@@ -142,7 +178,7 @@ class TopicsApi:
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_PARTITIONS_VERSION_WITH_STRICT_QUOTA),
             )
-            errors = {result.name: result.error for result in results}
+            errors = {result.name: result.error for result in results} | denied
         except MetadataError as exc:
             errors = {topic.name: exc for topic in request.topics}
         responses = []
@@ -151,11 +187,38 @@ class TopicsApi:
             responses.append(CreatePartitionsTopicResult(name=name, error_code=code, error_message=message))
         return CreatePartitionsResponse(results=responses)
 
+    async def _get_deletion_access(
+        self, topics: Sequence[TopicToDelete], context: RequestContext
+    ) -> DeletionAccess | None:
+        """Return the client's access to the requested topics, or None if it may delete every topic."""
+        if context.is_authorized(CLUSTER_DELETE, audit=False):
+            return None
+        access = DeletionAccess(describable=set(), deletable=set())
+        topics_by_id = self._controller.image.topics_by_id
+        async for name, topic_id in sliced(topics):
+            if name is None:
+                if topic_id not in topics_by_id:
+                    continue
+                name = topics_by_id[topic_id].name
+            if context.is_authorized(TOPIC_DESCRIBE, name):
+                access.describable.add(name)
+            if context.is_authorized(TOPIC_DELETE, name):
+                access.deletable.add(name)
+        return access
+
     def _build_create_result(self, result: CreateTopicResult, context: RequestContext) -> CreatableTopicResult:
         topic = result.topic
         code, message = _to_code_and_message(result.error, context)
         if topic is None:
             return CreatableTopicResult(name=result.name, error_code=code, error_message=message, configs=[])
+        if not context.is_authorized(TOPIC_DESCRIBE_CONFIGS, topic.name, audit=False):
+            return CreatableTopicResult(
+                name=topic.name,
+                topic_id=topic.topic_id,
+                error_message=None,
+                topic_config_error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+                configs=[],
+            )
         return CreatableTopicResult(
             name=topic.name,
             topic_id=topic.topic_id,
@@ -174,6 +237,23 @@ class TopicsApi:
                 for entry in sorted(self._describe_config(result.configs or {}))
             ],
         )
+
+
+async def _find_denied_topics(
+    names: Iterable[str], permission: Permission, context: RequestContext
+) -> dict[str, MetadataError]:
+    """Return the error of each topic on which the client lacks a permission.
+
+    As in Kafka, a repeated name is not authorized, because the controller rejects it before any other check.
+    """
+    if context.authorizer is None:
+        return {}
+    error = TopicAuthorizationFailed()
+    return {
+        name: error
+        async for name, count in sliced(Counter(await collect(names)).items())
+        if count == 1 and not context.is_authorized(permission, name)
+    }
 
 
 def _create_quota_callback(context: RequestContext, strict_since_version: int) -> ChargeMutationQuota:

@@ -127,8 +127,7 @@ def plan_alter_configs(
     results: list[AlterConfigResult] = []
     for resource_change in resource_changes:
         try:
-            if counts[resource_change.resource] > 1:
-                raise InvalidRequest("Each resource must appear at most once.")
+            check_well_formed(resource_change, counts[resource_change.resource])
             records.extend(_plan_resource_change(image, resource_change, resolver, node_id, delivery_validator))
         except MetadataError as error:
             results.append(AlterConfigResult(resource_change.resource, error.detached()))
@@ -159,7 +158,6 @@ def _plan_resource_change(
     node_id: int,
     delivery_validator: ScheduledDeliveryValidator,
 ) -> Iterator[ConfigRecord]:
-    _check_well_formed(resource_change)
     resource_type, name = resource_change.resource
     current = image.configs.get(resource_change.resource, {})
     if resource_type == TOPIC_RESOURCE:
@@ -189,7 +187,18 @@ def _plan_resource_change(
     return _build_config_records(resource_change.resource, changed)
 
 
-def _check_well_formed(resource_change: ResourceChange) -> None:
+def check_well_formed(resource_change: ResourceChange, occurrence_count: int) -> None:
+    """Check the structure of a change, which depends on no state.
+
+    Args:
+        resource_change: The changes for one resource.
+        occurrence_count: How often the request lists that resource.
+
+    Raises:
+        InvalidRequest: The resource or a key is repeated, a value is missing or an operation is unknown.
+    """
+    if occurrence_count > 1:
+        raise InvalidRequest("Each resource must appear at most once.")
     if len({change.name for change in resource_change.changes}) < len(resource_change.changes):
         raise InvalidRequest("Error due to duplicate config keys")
     null_keys = [

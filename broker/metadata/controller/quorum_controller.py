@@ -47,6 +47,7 @@ from odradek.broker.metadata.controller.result import (
 from odradek.broker.metadata.controller.topics import (
     CreateTopicResult,
     DeleteTopicResult,
+    DeletionAccess,
     NewTopic,
     TopicControlContext,
     TopicToDelete,
@@ -301,12 +302,17 @@ class Controller:
         )
 
     async def delete_topics(
-        self, topics: Sequence[TopicToDelete], *, charge_quota: ChargeMutationQuota = unlimited_quota
+        self,
+        topics: Sequence[TopicToDelete],
+        *,
+        access: DeletionAccess | None = None,
+        charge_quota: ChargeMutationQuota = unlimited_quota,
     ) -> list[DeleteTopicResult]:
         """Delete topics.
 
         Args:
             topics: The topics, each identified by name or id.
+            access: The client's access to those topics, or None if it may delete every topic.
             charge_quota: Charges the deleted partitions to the client's mutation quota.
 
         Returns:
@@ -321,7 +327,7 @@ class Controller:
         for name, topic_id in topics[:MAX_INLINE_OPERATION_SIZE]:
             topic = self.image.topics_by_name.get(name or "") or self.image.topics_by_id.get(topic_id)
             size += 0 if topic is None else len(topic.partitions)
-        return await self.execute(lambda image: plan_delete_topics(image, topics, charge_quota), size=size)
+        return await self.execute(lambda image: plan_delete_topics(image, topics, charge_quota, access), size=size)
 
     async def create_partitions(
         self,

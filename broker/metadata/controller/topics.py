@@ -29,6 +29,7 @@ from odradek.broker.metadata.errors import (
     PolicyViolation,
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
+    TopicAuthorizationFailed,
     TopicIdNotFound,
     UnknownTopicOrPartition,
 )
@@ -95,6 +96,13 @@ class TopicToDelete(NamedTuple):
 
     name: str | None
     topic_id: bytes = ZERO_UUID
+
+
+class DeletionAccess(NamedTuple):
+    """The names of the requested topics that a client may describe and delete."""
+
+    describable: set[str]
+    deletable: set[str]
 
 
 class DeleteTopicResult(NamedTuple):
@@ -177,20 +185,31 @@ def plan_create_topics(
 
 
 def plan_delete_topics(
-    image: MetadataImage, topics: Sequence[TopicToDelete], charge_quota: ChargeMutationQuota = unlimited_quota
+    image: MetadataImage,
+    topics: Sequence[TopicToDelete],
+    charge_quota: ChargeMutationQuota = unlimited_quota,
+    access: DeletionAccess | None = None,
 ) -> ControllerResult[list[DeleteTopicResult]]:
-    """Validate a DeleteTopics request, and return its records and one result per distinct entry."""
+    """Validate a DeleteTopics request, and return its records and one result per distinct entry.
+
+    `access` is None if the client may delete every topic. Otherwise the results do not reveal whether a name that the
+    client may not describe exists, or which id it has.
+    """
     name_counts = Counter(topic.name for topic in topics if topic.name is not None)
     id_counts = Counter(topic.topic_id for topic in topics if topic.topic_id != ZERO_UUID)
     records: list[object] = []
     results: list[DeleteTopicResult] = []
     for entry in dict.fromkeys(topics):
         try:
-            topic = _resolve_topic_to_delete(image, entry, name_counts, id_counts)
+            topic = _resolve_topic_to_delete(image, entry, name_counts, id_counts, access)
             if not charge_quota(len(topic.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
-            results.append(DeleteTopicResult(entry.name, entry.topic_id, error.detached()))
+            name = entry.name
+            if name is None and access is not None and isinstance(error, TopicAuthorizationFailed):
+                name = image.topics_by_id[entry.topic_id].name
+                name = name if name in access.describable else None
+            results.append(DeleteTopicResult(name, entry.topic_id, error.detached()))
             continue
         records.append(RemoveTopicRecord(topic_id=topic.topic_id))
         results.append(DeleteTopicResult(topic.name, topic.topic_id))
@@ -291,7 +310,11 @@ def _build_topic_records(topic: TopicImage, configs: Mapping[str, str]) -> list[
 
 
 def _resolve_topic_to_delete(
-    image: MetadataImage, entry: TopicToDelete, name_counts: Counter[str], id_counts: Counter[bytes]
+    image: MetadataImage,
+    entry: TopicToDelete,
+    name_counts: Counter[str],
+    id_counts: Counter[bytes],
+    access: DeletionAccess | None,
 ) -> TopicImage:
     if entry.name is not None and entry.topic_id != ZERO_UUID:
         raise InvalidRequest("You may not specify both topic name and topic id.")
@@ -300,9 +323,13 @@ def _resolve_topic_to_delete(
     if entry.name is not None:
         if name_counts[entry.name] > 1:
             raise InvalidRequest("Duplicate topic name.")
+        if access is not None and entry.name not in access.describable:
+            raise TopicAuthorizationFailed
         topic = image.topics_by_name.get(entry.name)
         if topic is None:
             raise UnknownTopicOrPartition("This server does not host this topic-partition.")
+        if access is not None and topic.name not in access.deletable:
+            raise TopicAuthorizationFailed
         if id_counts[topic.topic_id]:
             raise InvalidRequest("The provided topic name maps to an ID that was already supplied.")
         return topic
@@ -311,6 +338,8 @@ def _resolve_topic_to_delete(
     topic = image.topics_by_id.get(entry.topic_id)
     if topic is None:
         raise TopicIdNotFound("This server does not host this topic ID.")
+    if access is not None and topic.name not in access.deletable:
+        raise TopicAuthorizationFailed
     if name_counts[topic.name]:
         raise InvalidRequest("The provided topic name maps to an ID that was already supplied.")
     return topic
