@@ -336,6 +336,23 @@ class NonEmpty(NamedTuple):
             raise invalid_value(name, value, "String must be non-empty")
 
 
+class Unsupported(NamedTuple):
+    """Rejects every value of a security setting except those that the broker honours. Errors omit the value."""
+
+    reason: str
+    supported: tuple[str, ...] = ("",)
+
+    @property
+    def valid_values(self) -> str:
+        """Description of the valid values."""
+        return "only " + " or ".join(value or "empty" for value in self.supported)
+
+    def check(self, name: str, value: Any) -> None:
+        """Raise InvalidConfig if the value is invalid."""
+        if value not in self.supported:
+            raise InvalidConfig(f"Invalid value for configuration {name}: {self.reason}")
+
+
 class PatternValidator(NamedTuple):
     """Accepts a string, or a list of strings, matching a regex. The regex is compiled on first use."""
 

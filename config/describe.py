@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from odradek.config.definition import ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.keys.security import AUTHORIZER_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource, ConfigSynonym, EffectiveValue
 
 TYPE_UNKNOWN = 0
@@ -96,7 +97,9 @@ def describe_broker(resolver: ConfigResolver, names: Collection[str] | None = No
     Returns:
         One entry per key, including unknown keys that are set in any layer. Sensitive values are None.
     """
-    candidates = dict.fromkeys(name for name, config_key in BROKER_KEYS.items() if not config_key.internal)
+    candidates = dict.fromkeys(
+        name for name, config_key in BROKER_KEYS.items() if not config_key.internal and name not in AUTHORIZER_KEYS
+    )
     for source in (ConfigSource.STATIC_BROKER, ConfigSource.DYNAMIC_DEFAULT_BROKER, ConfigSource.DYNAMIC_BROKER):
         candidates |= dict.fromkeys(resolver.keys_in_layer(source))
     return [
@@ -151,8 +154,11 @@ def _filter_names(candidates: Iterable[str], names: Collection[str] | None) -> l
 
 
 def _build_entry(effective: EffectiveValue, config_key: ConfigKey | None, is_broker: bool) -> ConfigEntry:
-    is_sensitive = config_key is None or config_key.is_sensitive
     synonyms = effective.synonyms
+    if config_key is not None and config_key.name in AUTHORIZER_KEYS:
+        config_key = None
+        synonyms = tuple(synonym for synonym in synonyms if synonym.source is not ConfigSource.DEFAULT)
+    is_sensitive = config_key is None or config_key.is_sensitive
     if is_sensitive:
         synonyms = tuple(synonym._replace(text=None) for synonym in synonyms)
     return ConfigEntry(

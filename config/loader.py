@@ -7,18 +7,21 @@ one-line error with the key, the value and the valid values.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from odradek.config.builders import build_broker_config, build_network_config
+from odradek.config.builders import build_authorizer_config, build_broker_config, build_network_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
+from odradek.config.providers import resolve_variables
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
+from odradek.config.views import NetworkConfig
 
 _BUILT_IN_ORIGIN = "built-in default"
 BUILT_IN_DEFAULTS: ConfigLayer = {
@@ -31,6 +34,8 @@ _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listen
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""
 
+_PLAUSIBLE_KEY = re.compile(r"[a-z0-9_-]+|.*\..*", re.DOTALL)
+"""Any other unknown key is probably part of a multi-line secret, such as a PEM key, so it is never displayed."""
 
 _DYNAMIC_ONLY_KEYS = frozenset(
     {
@@ -63,7 +68,7 @@ def load_config(
 
     Args:
         properties_path: Path of the properties file, or None.
-        environ: Environment; only KAFKA_ variables are used.
+        environ: Environment; only KAFKA_ variables and those that a config provider reads are used.
         overrides: key=value arguments, which take precedence over all other sources.
         defaults_path: Path of a properties file with packager defaults, or None.
 
@@ -76,16 +81,21 @@ def load_config(
     file_values = {} if properties_path is None else read_properties(properties_path)
     defaults = {} if defaults_path is None else read_properties(defaults_path)
     return validate_static_config(
-        {**file_values, **parse_environment(environ), **parse_overrides(overrides)}, {**BUILT_IN_DEFAULTS, **defaults}
+        {**file_values, **parse_environment(environ), **parse_overrides(overrides)},
+        {**BUILT_IN_DEFAULTS, **defaults},
+        environ,
     )
 
 
-def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = BUILT_IN_DEFAULTS) -> LoadedConfig:
-    """Apply defaults to a static config and validate the result.
+def validate_static_config(
+    configured: ConfigLayer, defaults: ConfigLayer = BUILT_IN_DEFAULTS, environ: Mapping[str, str] = os.environ
+) -> LoadedConfig:
+    """Apply defaults to a static config, resolve its config provider variables and validate the result.
 
     Args:
         configured: Values set by the operator.
         defaults: Values for keys that the operator did not set.
+        environ: The environment variables that config providers may read.
 
     Returns:
         The config resolver and any warnings.
@@ -94,14 +104,20 @@ def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = BUIL
         InvalidConfig: The config is invalid.
     """
     warnings = []
-    for name, value in {**defaults, **configured}.items():
+    resolved = resolve_variables({**defaults, **configured}, environ)
+    for name, value in list(resolved.items()):
         config_key = find_broker_key(name)
         if config_key is not None:
             _check_value(name, config_key, value)
+        elif not _PLAUSIBLE_KEY.fullmatch(name):
+            warnings.append(f"Ignoring a line without a key; the previous one may lack a backslash ({value.origin})")
+            del resolved[name]
         elif not name.startswith(_PLUGIN_PREFIXES):
             warnings.append(f"Unknown configuration key {name} is ignored ({value.origin}){_suggest_key(name)}")
         if name in _DYNAMIC_ONLY_KEYS:
             warnings.append(f"{name} can only be set dynamically and is ignored ({value.origin})")
+    defaults = {name: value for name, value in resolved.items() if name not in configured}
+    configured = {name: value for name, value in resolved.items() if name in configured}
     static_values = {
         name: value for name, value in _apply_defaults(configured, defaults).items() if name not in _DYNAMIC_ONLY_KEYS
     }
@@ -110,22 +126,39 @@ def validate_static_config(configured: ConfigLayer, defaults: ConfigLayer = BUIL
         _check_roles(resolver)
         check_consistency(resolver)
         check_cordoned_log_dirs(resolver)
-        build_network_config(resolver)
+        network = build_network_config(resolver)
         build_broker_config(resolver)
     except InvalidConfig as error:
         raise InvalidConfig(_collapse_whitespace(error.message)) from error
-    for name, feature in (("authorizer.class.name", "acls"), ("remote.log.storage.system.enable", "tiered-storage")):
-        if resolver.get(name):
-            reason = f"{name} is set, but {UNSUPPORTED_FEATURES[feature]}"
-            if feature not in resolver.get("odradek.allow.unsupported"):
-                raise InvalidConfig(f"{reason}; to accept this, add {feature} to odradek.allow.unsupported")
-            warnings.append(reason)
+    if resolver.get("remote.log.storage.system.enable"):
+        reason = f"remote.log.storage.system.enable is set, but {UNSUPPORTED_FEATURES['tiered-storage']}"
+        if "tiered-storage" not in resolver.get("odradek.allow.unsupported"):
+            raise InvalidConfig(f"{reason}; to accept this, add tiered-storage to odradek.allow.unsupported")
+        warnings.append(reason)
+    if names := _find_anonymous_super_user_listeners(resolver, network):
+        warnings.append(
+            f"super.users includes User:ANONYMOUS, so anyone who can reach {', '.join(names)} has full access"
+        )
     if (factor := resolver.get("default.replication.factor")) > 1:
         warnings.append(
             f"default.replication.factor is {factor}, but there is only one broker, so topics cannot be created "
             "automatically or with the default replication factor; set it to 1"
         )
     return LoadedConfig(resolver, tuple(warnings))
+
+
+def _find_anonymous_super_user_listeners(resolver: ConfigResolver, network: NetworkConfig) -> list[str]:
+    """Return the listeners on which a client on another host is a super user without authenticating."""
+    authorizer = build_authorizer_config(resolver)
+    if authorizer is None or "User:ANONYMOUS" not in authorizer.super_users:
+        return []
+    return [
+        listener.name
+        for listener in (*network.listeners, *network.controller_listeners)
+        if listener.host not in ("localhost", "127.0.0.1", "::1")
+        and not listener.protocol.startswith("SASL_")
+        and (listener.protocol != "SSL" or resolver.get_for_listener("ssl.client.auth", listener.name) != "required")
+    ]
 
 
 def _suggest_key(name: str) -> str:

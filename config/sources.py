@@ -127,10 +127,11 @@ def parse_overrides(overrides: Iterable[str]) -> ConfigLayer:
         InvalidConfig: An argument has no equals sign or an empty key.
     """
     values = {}
-    for override in overrides:
+    for number, override in enumerate(overrides, start=1):
         name, equals, text = override.partition("=")
         if not equals or not name.strip():
-            raise InvalidConfig(f"Invalid value {override} for option --override: expected key=value")
+            # The argument is not quoted, because it may contain a password.
+            raise InvalidConfig(f"Invalid value for option --override number {number}: expected key=value")
         values[name.strip()] = SourcedValue(text.strip(), "--override")
     return values
 

@@ -30,6 +30,8 @@ from odradek.config.keys import (
     TOPIC_KEYS,
     find_broker_key,
 )
+from odradek.config.keys.security import KEYS as SECURITY_KEYS
+from odradek.config.providers import has_variable
 from odradek.config.resolver import ConfigResolver, ConfigSource
 
 _DEDUPE_BUFFER_MIN_BYTES = 1024 * 1024
@@ -554,8 +556,24 @@ def filter_valid_configs(stored: Mapping[str, str], *, is_default: bool) -> dict
     return result
 
 
+def check_stored_security_configs(stored: Mapping[str, str]) -> None:
+    """Check the entries of a stored dynamic broker config layer that `filter_valid_configs` must not just drop.
+
+    Args:
+        stored: Values from the metadata log.
+
+    Raises:
+        InvalidConfig: A security setting is invalid or not supported.
+    """
+    for name, text in stored.items():
+        if find_broker_key(name) in SECURITY_KEYS:
+            _normalize_broker_value(name, text)
+
+
 def _normalize_broker_value(name: str, text: str) -> str:
     _check_value_size(name, text)
+    if has_variable(text):
+        raise InvalidConfig(f"{name} contains a config provider variable, which only the static config may use")
     config_key = find_broker_key(name)
     if config_key is None:
         return text

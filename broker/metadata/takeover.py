@@ -1,18 +1,23 @@
 """Startup checks that reject a Kafka node's metadata if this broker cannot serve it faithfully.
 
-No request can create a state that fails these checks under an unchanged config. The configs that enable ACLs and tiered
-topics need the same `odradek.allow.unsupported` entries, and replicas can only be assigned to registered brokers.
+No request can create a state that fails these checks under an unchanged config. Creating an ACL needs an authorizer,
+a tiered topic needs the same `odradek.allow.unsupported` entry, dynamic configs pass the same validation, and replicas
+can only be assigned to registered brokers.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from odradek.broker.metadata.builder import ZK_MIGRATION_KEY
 from odradek.broker.metadata.errors import UnsupportedCluster
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
+from odradek.config.errors import InvalidConfig
 from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
+from odradek.config.keys.security import STANDARD_AUTHORIZER
+from odradek.config.validation import check_stored_security_configs
+from odradek.config.views import BrokerConfig
 from odradek.protocol.stored.cluster import ZkMigrationStateRecord
 
 logger = logging.getLogger(__name__)
@@ -21,23 +26,34 @@ _UNFINISHED_ZK_MIGRATION_STATES = (1, 2)
 """MIGRATION and PRE_MIGRATION in Kafka's ZkMigrationState."""
 
 
-def check_can_serve(image: MetadataImage, node_id: int, allowed: Collection[str]) -> None:
+def check_can_serve(image: MetadataImage, config: BrokerConfig) -> None:
     """Check that the cluster does not depend on anything that this broker lacks.
 
     Args:
         image: The stored metadata.
-        node_id: This node.
-        allowed: The value of `odradek.allow.unsupported`. These features only cause a warning.
+        config: This node's config. The features in `odradek.allow.unsupported` only cause a warning.
 
     Raises:
-        UnsupportedCluster: The metadata uses an unsupported feature.
+        UnsupportedCluster: The metadata uses an unsupported feature, or has security settings that would be ignored.
     """
     record = image.uninterpreted_records.get(ZK_MIGRATION_KEY)
     if isinstance(record, ZkMigrationStateRecord) and record.zk_migration_state in _UNFINISHED_ZK_MIGRATION_STATES:
         raise UnsupportedCluster("the migration from ZooKeeper is unfinished; finalize it with Apache Kafka 3.9")
-    for feature, usage in _find_unsupported(image, node_id):
+    if image.access.acls and not config.authorizer_class_name:
+        raise UnsupportedCluster(
+            f"the cluster metadata has {len(image.access.acls)} ACL(s), which would not be enforced; "
+            f"set authorizer.class.name={STANDARD_AUTHORIZER}"
+        )
+    for resource_name in ("", str(config.node_id)):
+        try:
+            check_stored_security_configs(image.configs.get((BROKER_RESOURCE, resource_name), {}))
+        except InvalidConfig as error:
+            raise UnsupportedCluster(
+                f"a dynamic broker config cannot be honoured; delete it with Apache Kafka first: {error}"
+            ) from None
+    for feature, usage in _find_unsupported(image, config.node_id):
         reason = f"the cluster metadata has {usage}, but {UNSUPPORTED_FEATURES[feature]}"
-        if feature not in allowed:
+        if feature not in config.allow_unsupported:
             raise UnsupportedCluster(f"{reason}; to accept this, add {feature} to odradek.allow.unsupported")
         logger.warning("ignoring unsupported feature feature=%s reason=%s", feature, reason)
 
@@ -50,8 +66,6 @@ def _find_unsupported(image: MetadataImage, node_id: int) -> Iterator[tuple[str,
             broker_ids.update(partition.replicas)
     if others := broker_ids - {node_id}:
         yield "other-brokers", f"registrations or replicas of brokers {sorted(others)}"
-    if image.access.acls:
-        yield "acls", f"{len(image.access.acls)} ACL(s)"
     tiered = [
         name
         for name in image.topics_by_name

@@ -17,6 +17,7 @@ from odradek.config.keys.helpers import (
     LONG,
     LOW,
     MEDIUM,
+    NO_JAVA_CLASS,
     STRING,
     broker_key,
 )
@@ -318,7 +319,8 @@ KEYS: tuple[ConfigKey, ...] = (
         (),
         ListOf(),
         LOW,
-        "Names of the config providers that resolve variables in config values.",
+        "Names of the config providers that resolve variables in the static config. Kafka's file, directory and "
+        "environment variable providers are supported. A dynamic value has no effect.",
         CLUSTER_WIDE,
     ),
     broker_key(
@@ -333,9 +335,21 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key("num.partitions", INT, 1, Range(1), MEDIUM, "Default number of partitions for new topics."),
     broker_key("default.replication.factor", INT, 1, None, MEDIUM, "Default replication factor for new topics."),
     broker_key(
-        "create.topic.policy.class.name", CLASS, None, None, LOW, "Policy class that validates topic creation requests."
+        "create.topic.policy.class.name",
+        CLASS,
+        None,
+        NO_JAVA_CLASS,
+        LOW,
+        "Policy class that validates topic creation requests. Setting it stops startup.",
     ),
-    broker_key("alter.config.policy.class.name", CLASS, None, None, LOW, "Policy class that validates config changes."),
+    broker_key(
+        "alter.config.policy.class.name",
+        CLASS,
+        None,
+        NO_JAVA_CLASS,
+        LOW,
+        "Policy class that validates config changes. Setting it stops startup.",
+    ),
     broker_key(
         "auto.leader.rebalance.enable",
         BOOLEAN,

@@ -21,7 +21,6 @@ from odradek.config.keys.helpers import (
 METRIC_FAMILIES = ("odradek", "jmx", "kafka_exporter")
 
 UNSUPPORTED_FEATURES = {
-    "acls": "ACLs are not enforced, so every client has full access",
     "other-brokers": "there is no replication, so records that only other brokers hold are unavailable",
     "tiered-storage": "tiered storage is not supported, so remote records are unavailable",
 }

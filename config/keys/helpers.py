@@ -10,6 +10,7 @@ from odradek.config.definition import (
     Importance,
     PatternValidator,
     Synonym,
+    Unsupported,
     UpdateMode,
     Validator,
 )
@@ -35,6 +36,7 @@ CLUSTER_WIDE: UpdateMode = "cluster-wide"
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 
+NO_JAVA_CLASS = Unsupported("custom Java classes are not supported")
 PROTOCOL_MAP = PatternValidator(
     r"(\s*[^:,\s]+\s*:\s*(?i:PLAINTEXT|SSL|SASL_PLAINTEXT|SASL_SSL)\s*(,|$))*",
     "NAME:PROTOCOL pairs with the protocols PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",

@@ -17,6 +17,7 @@ from odradek.config.keys.helpers import (
     LONG,
     LOW,
     MEDIUM,
+    NO_JAVA_CLASS,
     STRING,
     broker_key,
 )
@@ -184,7 +185,12 @@ KEYS: tuple[ConfigKey, ...] = (
         "Duration of each controller mutation quota sample.",
     ),
     broker_key(
-        "client.quota.callback.class", CLASS, None, None, LOW, "Callback class that determines client quota limits."
+        "client.quota.callback.class",
+        CLASS,
+        None,
+        NO_JAVA_CLASS,
+        LOW,
+        "Callback class that determines client quota limits. Setting it stops startup.",
     ),
     broker_key(
         "metric.reporters",

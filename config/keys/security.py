@@ -6,7 +6,7 @@ they do in Kafka. A listener that uses TLS or SASL is rejected at startup.
 
 from __future__ import annotations
 
-from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range, Unsupported
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
@@ -17,6 +17,7 @@ from odradek.config.keys.helpers import (
     LONG,
     LOW,
     MEDIUM,
+    NO_JAVA_CLASS,
     PASSWORD,
     PER_BROKER,
     SHORT,
@@ -24,15 +25,21 @@ from odradek.config.keys.helpers import (
     broker_key,
 )
 
+STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+_DEFAULT_PRINCIPAL_BUILDER = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder"
+
+AUTHORIZER_KEYS = frozenset({"super.users", "allow.everyone.if.no.acl.found"})
+"""In Kafka these belong to the authorizer plugin, so DescribeConfigs treats them as unknown keys."""
+
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "authorizer.class.name",
         STRING,
         "",
-        None,
+        Unsupported(NO_JAVA_CLASS.reason, ("", STANDARD_AUTHORIZER)),
         LOW,
-        "Authorizer class. Setting it enables storing and listing ACLs. They are not enforced, so "
-        "odradek.allow.unsupported must include acls.",
+        "Authorizer that enforces ACLs. If it is empty, every client may perform every operation, and the broker does "
+        "not start with stored ACLs.",
     ),
     broker_key(
         "super.users",
@@ -42,8 +49,8 @@ KEYS: tuple[ConfigKey, ...] = (
             r"\s*([^:;]+:[^;]*)?(;\s*([^:;]+:[^;]*)?)*", "principals such as User:admin, separated by semicolons"
         ),
         MEDIUM,
-        "Principals that may perform every operation, regardless of ACLs.",
-        internal=True,
+        "Principals that may perform every operation, regardless of ACLs. As in Kafka, DescribeConfigs hides the "
+        "value.",
     ),
     broker_key(
         "allow.everyone.if.no.acl.found",
@@ -51,19 +58,26 @@ KEYS: tuple[ConfigKey, ...] = (
         False,
         None,
         MEDIUM,
-        "Whether everyone may access a resource to which no ACL applies. By default, only super users may.",
-        internal=True,
+        "Whether everyone may access a resource to which no ACL applies. By default, only super users may. As in "
+        "Kafka, DescribeConfigs hides the value.",
     ),
     broker_key(
         "principal.builder.class",
         CLASS,
-        "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder",
-        None,
+        _DEFAULT_PRINCIPAL_BUILDER,
+        Unsupported(NO_JAVA_CLASS.reason, (_DEFAULT_PRINCIPAL_BUILDER,)),
         MEDIUM,
-        "Class that derives the principal from a client connection.",
+        "Class that derives the principal from a client connection. Any other class than the default stops startup.",
         PER_BROKER,
     ),
-    broker_key("security.providers", STRING, None, None, LOW, "Additional security provider classes."),
+    broker_key(
+        "security.providers",
+        STRING,
+        None,
+        NO_JAVA_CLASS,
+        LOW,
+        "Additional security provider classes. Setting it stops startup.",
+    ),
     broker_key(
         "connections.max.reauth.ms",
         LONG,
@@ -100,9 +114,9 @@ KEYS: tuple[ConfigKey, ...] = (
         "delegation.token.secret.key",
         PASSWORD,
         None,
-        None,
+        Unsupported("delegation tokens are not supported"),
         MEDIUM,
-        "Secret used to sign delegation tokens. Must be the same on every node.",
+        "Secret that enables and signs delegation tokens. Setting it stops startup.",
     ),
     broker_key(
         "ssl.allow.dn.changes",

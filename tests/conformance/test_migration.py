@@ -27,7 +27,6 @@ PROPERTIES = {
     "metadata.log.max.record.bytes.between.snapshots": "100",
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",
-    "odradek.allow.unsupported": "acls",
 }
 OFFSETS = "__consumer_offsets"
 

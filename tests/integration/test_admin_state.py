@@ -11,7 +11,6 @@ from tests.support.raw_client import RawClient, eventually
 CLIENT_METRICS, GROUP = 16, 32
 AUTHORIZER = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-    "odradek.allow.unsupported": "acls",
     "super.users": "User:ANONYMOUS",
 }
 

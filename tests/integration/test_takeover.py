@@ -14,6 +14,7 @@ from odradek.broker.metadata.replay import replay_metadata
 from odradek.broker.metadata.serde import build_control_batch, build_data_batch
 from odradek.broker.metadata.snapshot import encode_snapshot
 from odradek.broker.server.broker import Broker
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.config.loader import load_config
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.stored import cluster, raft
@@ -79,7 +80,7 @@ UNSUPPORTED = {
 @pytest.mark.parametrize("reason", UNSUPPORTED)
 async def test_unsupported_metadata_cannot_be_allowed(tmp_path: Path, reason: str) -> None:
     write_crashed_node(tmp_path, UNSUPPORTED[reason])
-    await check_rejected(tmp_path, reason, "odradek.allow.unsupported=acls,other-brokers,tiered-storage")
+    await check_rejected(tmp_path, reason, "odradek.allow.unsupported=other-brokers,tiered-storage")
 
 
 @pytest.mark.parametrize("state", [{"currentVoters": [{"voterId": 1}, {"voterId": 2}]}, {"leaderId": 2}])
@@ -91,7 +92,6 @@ async def test_other_voters_in_quorum_state_are_rejected(tmp_path: Path, state: 
 @pytest.mark.parametrize(
     ("name", "record"),
     [
-        ("acls", cluster.AccessControlEntryRecord(id=TOPIC_ID)),
         ("other-brokers", cluster.RegisterBrokerRecord(broker_id=2)),
         ("other-brokers", cluster.PartitionRecord(topic_id=TOPIC_ID, partition_id=0, replicas=[1, 2], isr=[2])),
         (
@@ -105,6 +105,27 @@ async def test_unsupported_feature_must_be_allowed(tmp_path: Path, name: str, re
     await check_rejected(tmp_path, f"add {name} to")
     await start_and_stop(tmp_path, f"odradek.allow.unsupported={name}")
     await check_rejected(tmp_path, f"add {name} to")
+
+
+async def test_stored_acls_need_an_authorizer(tmp_path: Path) -> None:
+    write_crashed_node(tmp_path, records(cluster.AccessControlEntryRecord(id=TOPIC_ID)))
+    await check_rejected(tmp_path, "set authorizer.class.name")
+    await start_and_stop(tmp_path, f"authorizer.class.name={STANDARD_AUTHORIZER}")
+    await check_rejected(tmp_path, "set authorizer.class.name")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("principal.builder.class", "com.example.Builder"),
+        ("listener.name.plaintext.principal.builder.class", "com.example.Builder"),
+        ("listener.name.plaintext.ssl.key.password", "${file:/secrets:key}"),
+    ],
+)
+async def test_stored_security_config_is_not_ignored(tmp_path: Path, name: str, value: str) -> None:
+    record = cluster.ConfigRecord(resource_type=4, resource_name="1", name=name, value=value)
+    write_crashed_node(tmp_path, records(record))
+    await check_rejected(tmp_path, name.rpartition("plaintext.")[2])
 
 
 async def test_zookeeper_directory_without_partitions_is_rejected(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from odradek.config.describe import describe_broker, describe_broker_defaults, describe_group, describe_topic
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS
+from odradek.config.keys.security import AUTHORIZER_KEYS
 from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver, ConfigSource
 
@@ -38,7 +39,9 @@ def test_internal_topic_key_shows_only_once_set():
 def test_broker_description():
     overrides = ["ssl.key.password=secret", "strange.key=v", "listener.name.a.ssl.key.password=s", "num.partitions=4"]
     entries = {entry.name: entry for entry in describe_broker(load_config(None, {}, overrides).resolver)}
-    assert {name for name, config_key in BROKER_KEYS.items() if not config_key.internal} <= set(entries)
+    assert {name for name, config_key in BROKER_KEYS.items() if not config_key.internal} - AUTHORIZER_KEYS <= set(
+        entries
+    )
     assert entries["num.partitions"].value == "4" and entries["num.partitions"].read_only
     assert entries["num.partitions"].source is ConfigSource.STATIC_BROKER
     assert not entries["log.retention.ms"].read_only and entries["log.retention.ms"].value is None

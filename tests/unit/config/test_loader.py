@@ -101,10 +101,8 @@ def test_unknown_key_warning_suggests_intended_key():
     )
 
 
-@pytest.mark.parametrize(
-    ("key", "feature"), [("authorizer.class.name", "acls"), ("remote.log.storage.system.enable", "tiered-storage")]
-)
-def test_unsupported_feature_must_be_allowed_explicitly(key, feature):
+def test_unsupported_feature_must_be_allowed_explicitly():
+    key, feature = "remote.log.storage.system.enable", "tiered-storage"
     with pytest.raises(InvalidConfig, match=f"{key}.*add {feature} to odradek.allow.unsupported"):
         load_config(None, {}, [f"{key}=true", "odradek.allow.unsupported=other-brokers"])
     [warning] = load_config(None, {}, [f"{key}=true", f"odradek.allow.unsupported={feature}"]).warnings

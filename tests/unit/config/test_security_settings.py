@@ -1,0 +1,118 @@
+"""Security settings that the broker cannot honour are rejected, and config providers resolve the static config."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from odradek.config.describe import describe_broker
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import BROKER_KEYS
+from odradek.config.keys.security import AUTHORIZER_KEYS, STANDARD_AUTHORIZER
+from odradek.config.loader import load_config
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.validation import validate_broker_configs
+
+AUTHORIZER = f"authorizer.class.name={STANDARD_AUTHORIZER}"
+PROVIDERS = [
+    "config.providers=file,dir,env",
+    *(
+        f"config.providers.{alias}.class=org.apache.kafka.common.config.provider.{name}ConfigProvider"
+        for alias, name in (("file", "File"), ("dir", "Directory"), ("env", "EnvVar"))
+    ),
+]
+
+
+@pytest.mark.parametrize("prefix", ["", "listener.name.plaintext."])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "authorizer.class.name",
+        "principal.builder.class",
+        "security.providers",
+        "create.topic.policy.class.name",
+        "alter.config.policy.class.name",
+        "client.quota.callback.class",
+        "delegation.token.secret.key",
+    ],
+)
+def test_unsupported_setting_is_rejected_unless_it_has_its_default(name: str, prefix: str) -> None:
+    with pytest.raises(InvalidConfig, match=name):
+        load_config(None, {}, [f"{prefix}{name}=com.example.Custom"])
+    with pytest.raises(InvalidConfig, match=name):
+        validate_broker_configs({prefix + name: "com.example.Custom"}, ConfigResolver({}), is_default=False)
+    assert load_config(None, {}, [f"{prefix}{name}={BROKER_KEYS[name].default or ''}"]).warnings == ()
+
+
+def test_authorizer_keys_are_described_as_unknown_keys() -> None:
+    [entry] = describe_broker(load_config(None, {}, [AUTHORIZER, "super.users=User:a"]).resolver, AUTHORIZER_KEYS)
+    assert (entry.name, entry.value, entry.is_sensitive, entry.type_code) == ("super.users", None, True, 0)
+    assert entry.synonyms == (("super.users", None, ConfigSource.STATIC_BROKER),)
+
+
+@pytest.mark.parametrize(
+    ("host", "user", "warning_count"), [("0.0.0.0", "ANONYMOUS", 1), ("127.0.0.1", "ANONYMOUS", 0), ("0.0.0.0", "a", 0)]
+)
+def test_remote_anonymous_super_user_causes_a_warning(host: str, user: str, warning_count: int) -> None:
+    listeners = [f"listeners=PLAINTEXT://{host}:9092", "advertised.listeners=PLAINTEXT://localhost:9092"]
+    assert len(load_config(None, {}, [AUTHORIZER, f"super.users=User:{user}", *listeners]).warnings) == warning_count
+
+
+def resolve(directory: Path, text: str, *parameters: str) -> str:
+    (directory / "secrets").write_text("a=from-file\nb=${env:NAME}\n")
+    (directory / "password").write_text("from-directory\n")
+    overrides = [*PROVIDERS, *(f"config.providers.{entry}" for entry in parameters), f"ssl.key.password={text}"]
+    config = load_config(None, {"NAME": "from-env"}, [entry.replace("DIR", str(directory)) for entry in overrides])
+    assert config.warnings == ()
+    return config.resolver.get("ssl.key.password")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("${file:DIR/secrets:a}", "from-file"),
+        ("${dir:DIR:password}", "from-directory"),
+        ("<${env:NAME}|${file:DIR/secrets:a}>", "<from-env|from-file>"),
+        ("${file:DIR/secrets:b}", "${env:NAME}"),
+        ("${other:a:b}${NAME}", "${other:a:b}${NAME}"),
+    ],
+)
+def test_providers_resolve_variables_once(tmp_path: Path, text: str, expected: str) -> None:
+    assert resolve(tmp_path, text) == expected
+    limits = ("file.param.allowed.paths=/x,DIR", "dir.param.allowed.paths=DIR", "env.param.allowlist.pattern=N.*")
+    assert resolve(tmp_path, text, *limits) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "parameters"),
+    [
+        ("${file:DIR/secrets:missing}", []),
+        ("${file:DIR/missing:a}", []),
+        ("${dir:DIR:missing}", []),
+        ("${dir:DIR:./password}", []),
+        ("${env:MISSING}", []),
+        ("${env:path:NAME}", []),
+        ("${env:NAME}", ["env.param.allowlist.pattern=N"]),
+        ("${file:DIR/allowed/../secrets:a}", ["file.param.allowed.paths=DIR/allowed"]),
+        ("${file:DIR/secrets:a}", ["file.param.allowed.paths=DIR/secret"]),
+        ("${dir:DIR:password}", ["dir.param.allowed.paths=DIR/allowed"]),
+    ],
+)
+def test_unresolved_variable_stops_startup(tmp_path: Path, text: str, parameters: list[str]) -> None:
+    with pytest.raises(InvalidConfig, match=r"ssl\.key\.password"):
+        resolve(tmp_path, text, *parameters)
+
+
+@pytest.mark.parametrize("class_name", ["com.example.VaultProvider", ""])
+def test_other_provider_stops_startup(tmp_path: Path, class_name: str) -> None:
+    with pytest.raises(InvalidConfig, match=r"config\.providers\.env\.class"):
+        resolve(tmp_path, "plain", f"env.class={class_name}")
+
+
+@pytest.mark.parametrize("name", ["listener.name.plaintext.ssl.key.password", "metric.reporters", "unknown"])
+def test_dynamic_config_cannot_contain_a_variable(name: str) -> None:
+    resolver = load_config(None, {"NAME": "secret"}, PROVIDERS).resolver
+    with pytest.raises(InvalidConfig, match="static config"):
+        validate_broker_configs({name: "a${env:NAME}"}, resolver, is_default=False)
+    assert validate_broker_configs({name: "a:${b}:c}"}, resolver, is_default=False) == {name: "a:${b}:c}"}
