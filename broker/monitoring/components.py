@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.telemetry.store import ClientMetricsStore
@@ -29,6 +29,8 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import BrokerConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
@@ -44,6 +46,29 @@ class Coordinators(Protocol):
     @property
     def image(self) -> MetadataImage:
         """The committed metadata image."""
+
+
+class ListenerSecurity(NamedTuple):
+    """A listener, the mechanisms with which its clients log in ("SSL" for certificates), and its own certificate."""
+
+    name: str
+    protocol: str
+    mechanisms: tuple[str, ...] = ()
+    certificate_subject: str | None = None
+    certificate_expiry_ms: int | None = None
+
+
+class MonitoredSecurity(Protocol):
+    """The security components to report on."""
+
+    audit: AuditLog
+    authorizer: StandardAuthorizer | None
+
+    def describe_listeners(self) -> list[ListenerSecurity]:
+        """Describe the Kafka listeners and the HTTP listener."""
+
+    def count_jwks_refresh_failures(self) -> dict[str, int]:
+        """Return the number of failed JWKS refreshes of each listener that enables OAUTHBEARER."""
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -73,6 +98,8 @@ class MonitoredComponents:
     fsync_stats: FsyncMetrics
     get_coordinators: Callable[[], Coordinators | None]
     """Returns None until the coordinators have started."""
+    security: MonitoredSecurity | None = None
+    """None if the broker uses no TLS, SASL or authorizer."""
 
     def __post_init__(self) -> None:
         self.loop_monitor = EventLoopMonitor(self.clock.monotonic_ns, time.thread_time_ns)

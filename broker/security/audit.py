@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from odradek.broker.security.acl import Permission
 from odradek.protocol.api_keys import ApiKey
@@ -19,8 +20,30 @@ logger = logging.getLogger("odradek.audit")
 
 MAX_EVENTS_PER_SECOND = 100
 MAX_VALUE_LENGTH = 256
+MAX_RECENT_EVENTS = 10
 
 _UNQUOTED_VALUE = re.compile(r"[\w.:@/*+-]+", re.ASCII)
+
+
+class Denial(NamedTuple):
+    """An operation that the authorizer denied."""
+
+    monotonic_ns: int
+    principal: str
+    host: str
+    permission: Permission
+    resource_name: str
+
+
+class FailedLogin(NamedTuple):
+    """A failed authentication."""
+
+    monotonic_ns: int
+    user: str
+    host: str
+    listener: str
+    mechanism: str
+    reason: str
 
 
 class AuditLog:
@@ -34,6 +57,8 @@ class AuditLog:
         failed_logins: Counts with the same keys.
         denials: Counts by permission.
         suppressed_count: Number of events that the rate limit kept out of the log.
+        recent_denials: The latest denials, oldest first.
+        recent_failed_logins: The latest failed logins, oldest first.
     """
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
@@ -41,6 +66,8 @@ class AuditLog:
         self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
         self.denials: Counter[Permission] = Counter()
         self.suppressed_count = 0
+        self.recent_denials: deque[Denial] = deque(maxlen=MAX_RECENT_EVENTS)
+        self.recent_failed_logins: deque[FailedLogin] = deque(maxlen=MAX_RECENT_EVENTS)
         self._monotonic_ns = monotonic_ns
         self._second = -1
         self._logged_in_second: Counter[str] = Counter()
@@ -84,6 +111,9 @@ class AuditLog:
             is_reauthentication: Whether the connection was already authenticated (KIP-368).
         """
         self.failed_logins[listener, mechanism, is_reauthentication] += 1
+        self.recent_failed_logins.append(
+            FailedLogin(self._monotonic_ns(), _printable(user), host, listener, mechanism, _printable(reason))
+        )
         self._log(
             logging.INFO, "login failed", user=user, host=host, listener=listener, mechanism=mechanism, reason=reason
         )
@@ -103,6 +133,9 @@ class AuditLog:
         """
         if not is_allowed:
             self.denials[permission] += 1
+            self.recent_denials.append(
+                Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name))
+            )
         level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
         if self._admit(level, event):
             self._write(
@@ -139,6 +172,12 @@ class AuditLog:
         if suppressed_count := self._suppressed.pop(event, 0):
             fields["suppressed"] = str(suppressed_count)
         logger.log(level, "%s %s", event, " ".join(f"{key}={_quote(value)}" for key, value in fields.items()))
+
+
+def _printable(value: str) -> str:
+    """Truncate client input, and escape it if it has control characters or cannot be encoded."""
+    value = value[:MAX_VALUE_LENGTH]
+    return value if value.isprintable() else ascii(value)
 
 
 def _quote(value: str) -> str:

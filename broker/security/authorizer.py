@@ -114,6 +114,33 @@ class StandardAuthorizer:
         """
         return self._get_decision(principal, host, permission, None)
 
+    def authorize_all_resources(self, principal: str, host: str, permission: Permission) -> bool:
+        """Return whether a client may perform an operation on every resource of a type, whatever its name.
+
+        Args:
+            principal: The client's principal.
+            host: The client's IP address.
+            permission: The operation and resource type.
+        """
+        if principal in self._super_users:
+            return True
+        host = _to_java_address(host)
+        if not self._evaluate(principal, host, permission, ""):  # only the wildcard matches an empty name
+            return False
+        if (permission.resource_type, PatternType.LITERAL, WILDCARD) not in self._by_pattern:
+            # Access is allowed by default, which any ACL cancels for its resources, so each pattern must allow it.
+            return all(
+                self._evaluate(principal, host, permission, name + "\0" * (pattern_type == PatternType.PREFIXED))
+                for resource_type, pattern_type, name in self._by_pattern
+                if resource_type == permission.resource_type
+            )
+        return not any(
+            acl.permission_type != AclPermissionType.ALLOW and acl.operation in (permission.operation, AclOperation.ALL)
+            for pattern, by_principal in self._by_pattern.items()
+            if pattern[0] == permission.resource_type
+            for acl in _select_acls(by_principal, principal, host)
+        )
+
     def authorized_operations(self, principal: str, host: str, resource_type: ResourceType, name: str) -> int:
         """Return the bit field of the operations that a client may perform on a resource (KIP-430).
 

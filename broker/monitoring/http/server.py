@@ -16,6 +16,16 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.acl import (
+    ANONYMOUS_PRINCIPAL,
+    CLUSTER_DESCRIBE,
+    CLUSTER_RESOURCE_NAME,
+    GROUP_DESCRIBE,
+    TOPIC_DESCRIBE,
+    TRANSACTIONAL_ID_DESCRIBE,
+    Permission,
+)
+from odradek.broker.security.authorizer import StandardAuthorizer
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +41,44 @@ TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
 
 
+class HttpUser(NamedTuple):
+    """The sender of a request. Without an authorizer, the user may do everything."""
+
+    principal: str = ANONYMOUS_PRINCIPAL
+    host: str = ""
+    authorizer: StandardAuthorizer | None = None
+
+    def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
+        """Return whether the user may perform an operation on a resource, which need not exist.
+
+        Args:
+            permission: The operation and resource type.
+            name: The resource name.
+            is_audited: Whether to record the decision. Set it if the request names the resource, not to filter a list.
+        """
+        return self.authorizer is None or self.authorizer.authorize(
+            self.principal, self.host, permission, name, -1 if is_audited else None
+        )
+
+    def may_describe_cluster(self) -> bool:
+        """Return whether the user may see broker-wide details that name no topic, group or transactional id."""
+        return self.is_authorized(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME)
+
+    def find_missing_describe_permission(self) -> Permission | None:
+        """Return a DESCRIBE permission that the user lacks for some resource, or None if there is none."""
+        if not self.may_describe_cluster():
+            return CLUSTER_DESCRIBE
+        if self.authorizer is not None:
+            for permission in (TOPIC_DESCRIBE, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE):
+                if not self.authorizer.authorize_all_resources(self.principal, self.host, permission):
+                    return permission
+        return None
+
+    def may_describe_everything(self) -> bool:
+        """Return whether the user may see text that can name any resource, such as log messages."""
+        return self.find_missing_describe_permission() is None
+
+
 class HttpRequest(NamedTuple):
     """A request. The path and query are still percent-encoded."""
 
@@ -38,6 +86,7 @@ class HttpRequest(NamedTuple):
     query: str
     accept: str
     accept_encoding: str = ""
+    user: HttpUser = HttpUser()
 
 
 class HttpResponse(NamedTuple):

@@ -21,6 +21,16 @@ class HealthLevel(Enum):
     ERROR = "error"
 
 
+class Visibility(Enum):
+    """How much a user's ACLs allow beyond the topics and groups that the user may describe."""
+
+    RESOURCES = "resources"
+    """Nothing else."""
+    CLUSTER = "cluster"
+    """Broker-wide details, except those that can name or count other topics, groups or transactional ids."""
+    EVERYTHING = "everything"
+
+
 class HealthIssue(NamedTuple):
     """An error or warning with a human-readable description."""
 
@@ -29,14 +39,17 @@ class HealthIssue(NamedTuple):
 
 
 class BrokerInfo(NamedTuple):
-    """The broker's ids, version and uptime. `form` is the build type: "compiled" (with mypyc) or "pure" (Python)."""
+    """The broker's ids, version and uptime. `form` is the build type: "compiled" (with mypyc) or "pure" (Python).
+
+    The version, build type, listeners and uptime are empty for a user who may not describe the cluster.
+    """
 
     node_id: int
     cluster_id: str
     version: str
     form: str
     listeners: tuple[str, ...]
-    uptime_seconds: float
+    uptime_seconds: float | None
     now_ms: int
 
 
@@ -104,11 +117,14 @@ class TopicRow(NamedTuple):
 
 
 class PartitionRow(NamedTuple):
-    """A partition. Fields read from the log are None if the partition is offline."""
+    """A partition. Fields read from the log are None if the partition is offline.
+
+    `log_dir` is empty if the partition is offline, and None if the user may not describe the cluster.
+    """
 
     partition: int
     leader: int | None
-    log_dir: str
+    log_dir: str | None
     log_start_offset: int | None = None
     high_watermark: int | None = None
     log_end_offset: int | None = None
@@ -220,29 +236,78 @@ class Inventory(NamedTuple):
 
 
 class BrokerSummary(NamedTuple):
-    """The broker information and health shown on every page."""
+    """The broker information and health shown on every page. `principal` is None unless the user has logged in."""
 
     info: BrokerInfo
     health: BrokerHealth
+    principal: str | None = None
+    visibility: Visibility = Visibility.EVERYTHING
+
+
+class ListenerRow(NamedTuple):
+    """A listener, the mechanisms with which its clients log in, and its certificate if it uses TLS."""
+
+    name: str
+    protocol: str
+    mechanisms: tuple[str, ...]
+    certificate_subject: str | None
+    certificate_expiry_ms: int | None
+
+
+class DenialRow(NamedTuple):
+    """An operation that the authorizer denied."""
+
+    time_ms: int
+    principal: str
+    host: str
+    operation: str
+    resource_type: str
+    resource_name: str
+
+
+class FailedLoginRow(NamedTuple):
+    """A failed login. `user` is the name that the client claimed, if it is known."""
+
+    time_ms: int
+    user: str
+    host: str
+    listener: str
+    mechanism: str
+    reason: str
+
+
+class SecuritySummary(NamedTuple):
+    """The security settings and recent events, newest first.
+
+    `acl_count` is None without an authorizer. The events are None unless the user may describe everything.
+    """
+
+    listeners: tuple[ListenerRow, ...]
+    acl_count: int | None
+    denials: tuple[DenialRow, ...] | None
+    failed_logins: tuple[FailedLoginRow, ...] | None
 
 
 class Overview(NamedTuple):
     """The data for the overview page.
 
     `inventory` lists the topics, groups and log directories. `moves` lists the oldest log directory moves in progress,
-    and `move_count` counts all of them. `recent_logs` holds the broker's own recent log messages.
+    and `move_count` counts all of them. `recent_logs` holds the broker's own recent log messages. Fields that the
+    user may not see keep their defaults.
     """
 
     broker: BrokerSummary
-    traffic: tuple[TimeSeries, ...]
     inventory: Inventory
-    connection_count: int
-    event_loop_utilization: float
+    traffic: tuple[TimeSeries, ...] = ()
+    connection_count: int | None = None
+    event_loop_utilization: float | None = None
     """CPU utilization of the event loop thread over the last minute."""
-    moves: tuple[LogDirMoveRow, ...]
-    move_count: int
-    jobs: tuple[BackgroundJobRow, ...]
-    recent_logs: tuple[RecentLogEntry, ...]
+    moves: tuple[LogDirMoveRow, ...] = ()
+    move_count: int = 0
+    jobs: tuple[BackgroundJobRow, ...] = ()
+    recent_logs: tuple[RecentLogEntry, ...] = ()
+    security: SecuritySummary | None = None
+    """None if the broker uses no security feature."""
 
 
 class TopicDetail(NamedTuple):

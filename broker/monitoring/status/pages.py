@@ -1,6 +1,7 @@
 """Read-only request handlers for the status page, imported on the first request.
 
-Broker state is read on the event loop and then rendered as HTML or JSON in an executor.
+Broker state is read on the event loop and then rendered as HTML or JSON in an executor. The readers omit whatever
+the request's user may not describe, so sorting, search and totals never see it.
 """
 
 from __future__ import annotations
@@ -11,8 +12,16 @@ from typing import Any, NamedTuple
 
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
-from odradek.broker.monitoring.status.model import GroupRow, OffsetRow, Overview, PartitionRow, TopicDetail, TopicRow
+from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse, HttpUser
+from odradek.broker.monitoring.status.model import (
+    GroupRow,
+    OffsetRow,
+    Overview,
+    PartitionRow,
+    TopicDetail,
+    TopicRow,
+    Visibility,
+)
 from odradek.broker.monitoring.status.pagination import (
     GROUP_SORT_KEYS,
     KEEP_ORDER,
@@ -27,6 +36,7 @@ from odradek.broker.monitoring.status.readers.activity import read_jobs, read_lo
 from odradek.broker.monitoring.status.readers.groups import read_group
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
 from odradek.broker.monitoring.status.readers.resources import read_inventory, read_topic_partitions
+from odradek.broker.monitoring.status.readers.security import read_security
 from odradek.broker.monitoring.status.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.status.serialization import encode_json, truncate_overview
 from odradek.broker.runtime.executors import RunInExecutor
@@ -93,49 +103,54 @@ class StatusPages:
         )
 
     async def _read_page(self, request: HttpRequest) -> PageRenderers:
-        path, query = request.path, request.query
+        path, query, user = request.path, request.query, request.user
         if path == "/topics":
-            return await self._read_topic_list_page(parse_list_query(query, TOPIC_SORT_KEYS))
+            return await self._read_topic_list_page(user, parse_list_query(query, TOPIC_SORT_KEYS))
         if path == "/groups":
-            return await self._read_group_list_page(parse_list_query(query, GROUP_SORT_KEYS))
+            return await self._read_group_list_page(user, parse_list_query(query, GROUP_SORT_KEYS))
         if path.startswith(TOPIC_PATH_PREFIX):
             return await self._read_topic_page(
-                decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
+                user, decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
             )
         if path.startswith(GROUP_PATH_PREFIX):
             return await self._read_group_page(
-                decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
+                user, decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
             )
-        return await self._read_overview_page()
+        return await self._read_overview_page(user)
 
-    async def _read_overview_page(self) -> PageRenderers:
+    async def _read_overview_page(self, user: HttpUser) -> PageRenderers:
         components = self._components
-        inventory = await read_inventory(components)
-        overview = Overview(
-            broker=read_broker_summary(components),
-            traffic=read_traffic(components),
-            inventory=inventory,
-            connection_count=components.socket_server.connection_count,
-            event_loop_utilization=components.loop_monitor.busy_ratio,
-            moves=read_log_dir_moves(components),
-            move_count=len(components.log_dir_moves.active_moves()),
-            jobs=read_jobs(components),
-            recent_logs=components.recent_logs.newest_first(),
-        )
+        inventory = await read_inventory(components, user)
+        overview = Overview(broker=read_broker_summary(components, user), inventory=inventory)
+        visibility = overview.broker.visibility
+        if visibility is not Visibility.RESOURCES:
+            overview = overview._replace(
+                traffic=read_traffic(components),
+                connection_count=components.socket_server.connection_count,
+                event_loop_utilization=components.loop_monitor.busy_ratio,
+                security=read_security(components, includes_events=visibility is Visibility.EVERYTHING),
+            )
+        if visibility is Visibility.EVERYTHING:
+            overview = overview._replace(
+                moves=read_log_dir_moves(components),
+                move_count=len(components.log_dir_moves.active_moves()),
+                jobs=read_jobs(components),
+                recent_logs=components.recent_logs.newest_first(),
+            )
         return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
 
-    async def _read_topic_list_page(self, list_query: ListQuery) -> PageRenderers:
-        topics = (await read_inventory(self._components)).topics
-        broker_summary = read_broker_summary(self._components)
+    async def _read_topic_list_page(self, user: HttpUser, list_query: ListQuery) -> PageRenderers:
+        topics = (await read_inventory(self._components, user)).topics
+        broker_summary = read_broker_summary(self._components, user)
 
         def result_page() -> ResultPage[TopicRow]:
             return paginate(topics, list_query, TOPIC_SORT_KEYS, lambda row: row.name)
 
         return PageRenderers(lambda: render("topics.html", broker=broker_summary, page=result_page()), result_page)
 
-    async def _read_group_list_page(self, list_query: ListQuery) -> PageRenderers:
-        inventory = await read_inventory(self._components)
-        broker_summary = read_broker_summary(self._components)
+    async def _read_group_list_page(self, user: HttpUser, list_query: ListQuery) -> PageRenderers:
+        inventory = await read_inventory(self._components, user)
+        broker_summary = read_broker_summary(self._components, user)
 
         def result_page() -> ResultPage[GroupRow]:
             return paginate(inventory.groups, list_query, GROUP_SORT_KEYS, lambda row: row.group_id)
@@ -145,20 +160,20 @@ class StatusPages:
             result_page,
         )
 
-    async def _read_topic_page(self, name: str, list_query: ListQuery) -> PageRenderers:
-        partitions = await read_topic_partitions(self._components, name)
+    async def _read_topic_page(self, user: HttpUser, name: str, list_query: ListQuery) -> PageRenderers:
+        partitions = await read_topic_partitions(self._components, user, name)
         if partitions is None:
             raise HttpError("404 Not Found", "topic not found")
-        detail = TopicDetail(broker=read_broker_summary(self._components), name=name, partitions=partitions)
+        detail = TopicDetail(broker=read_broker_summary(self._components, user), name=name, partitions=partitions)
 
         def result_page() -> ResultPage[PartitionRow]:
             return paginate(detail.partitions, list_query, KEEP_ORDER, lambda row: str(row.partition))
 
         return PageRenderers(lambda: render("topic.html", page=result_page(), **detail._asdict()), lambda: detail)
 
-    async def _read_group_page(self, group_id: str, list_query: ListQuery) -> PageRenderers:
+    async def _read_group_page(self, user: HttpUser, group_id: str, list_query: ListQuery) -> PageRenderers:
         try:
-            detail = await read_group(self._components, group_id)
+            detail = await read_group(self._components, user, group_id)
         except CoordinatorError as error:
             raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
         if detail is None:

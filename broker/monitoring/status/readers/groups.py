@@ -15,12 +15,14 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.lag.collector import visible_end_offset
 from odradek.broker.monitoring.status.model import GroupDetail, GroupRow, MemberRow, OffsetRow
 from odradek.broker.monitoring.status.readers.health import read_broker_summary
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.protocol.errors import ProtocolError
 
 CommittedOffsets = Mapping[str, Mapping[int, CommittedOffset]]
@@ -40,8 +42,8 @@ about 0.1 ms per KiB.
 LOADING_REASON = "the group coordinator is loading"
 
 
-async def read_groups(components: MonitoredComponents) -> tuple[list[GroupRow], str]:
-    """List all groups. The coordinators must have started.
+async def read_groups(components: MonitoredComponents, user: HttpUser) -> tuple[list[GroupRow], str]:
+    """List the groups that `user` may describe. The coordinators must have started.
 
     Returns:
         The rows and an empty string, or no rows and the reason that groups cannot be listed.
@@ -51,22 +53,28 @@ async def read_groups(components: MonitoredComponents) -> tuple[list[GroupRow], 
     if coordinators.groups.count_partitions()["loading"]:
         return [], LOADING_REASON
     time_slice = TimeSlice(components.clock.monotonic_ns)
-    rows = [
-        await _build_group_row(
-            group, shard.offsets.get_group_offsets(group.group_id), components.partitions, time_slice
-        )
-        for shard in coordinators.groups.shards()
-        for group in list(shard.all_groups())
-    ]
+    rows = []
+    for shard in coordinators.groups.shards():
+        for group in list(shard.all_groups()):
+            await time_slice.count_item_and_maybe_yield()
+            if user.is_authorized(GROUP_DESCRIBE, group.group_id):
+                offsets = shard.offsets.get_group_offsets(group.group_id)
+                rows.append(await _build_group_row(group, offsets, components.partitions, user, time_slice))
     return rows, ""
 
 
 async def _build_group_row(
-    group: AnyGroup, committed_offsets: CommittedOffsets, partitions: PartitionManager, time_slice: TimeSlice
+    group: AnyGroup,
+    committed_offsets: CommittedOffsets,
+    partitions: PartitionManager,
+    user: HttpUser,
+    time_slice: TimeSlice,
 ) -> GroupRow:
     lag = partition_count = 0
-    await time_slice.count_item_and_maybe_yield()
     for topic, offsets in list(committed_offsets.items()):
+        if not user.is_authorized(TOPIC_DESCRIBE, topic):
+            await time_slice.count_item_and_maybe_yield()
+            continue
         partition_count += len(offsets)
         for index, commit in list(offsets.items()):
             lag += compute_lag(partitions.find((topic, index)), commit) or 0
@@ -87,22 +95,23 @@ def compute_lag(partition: Partition | None, commit: CommittedOffset) -> int | N
     return None if end_offset is None else end_offset - commit.offset
 
 
-async def read_group(components: MonitoredComponents, group_id: str) -> GroupDetail | None:
+async def read_group(components: MonitoredComponents, user: HttpUser, group_id: str) -> GroupDetail | None:
     """Read one group.
 
     Args:
         components: The broker components to read.
+        user: Offsets and assignments are limited to the topics that this user may describe.
         group_id: The group to describe.
 
     Returns:
-        The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist or the
-        coordinators have not started.
+        The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist, the user
+        may not describe it, or the coordinators have not started.
 
     Raises:
         CoordinatorError: The group coordinator is still loading.
     """
     coordinators = components.get_coordinators()
-    if coordinators is None:
+    if coordinators is None or not user.is_authorized(GROUP_DESCRIBE, group_id, is_audited=True):
         return None
     try:
         group = coordinators.groups.get_group(group_id)
@@ -113,15 +122,18 @@ async def read_group(components: MonitoredComponents, group_id: str) -> GroupDet
     protocol = (
         ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
     )
-    members = await _read_members(group, coordinators.image, time_slice)
+    members = await _read_members(group, coordinators.image, user, time_slice)
     offset_rows = []
     for topic, topic_offsets in sorted(committed_offsets.items()):
+        if not user.is_authorized(TOPIC_DESCRIBE, topic):
+            await time_slice.count_item_and_maybe_yield()
+            continue
         for index, commit in sorted(topic_offsets.items()):
             offset_rows.append(_build_offset_row(topic, index, commit, partitions.find((topic, index))))
             await time_slice.count_item_and_maybe_yield()
-    group_row = await _build_group_row(group, committed_offsets, partitions, time_slice)
+    group_row = await _build_group_row(group, committed_offsets, partitions, user, time_slice)
     return GroupDetail(
-        broker=read_broker_summary(components),
+        broker=read_broker_summary(components, user),
         group=group_row,
         protocol=protocol,
         members=members,
@@ -139,16 +151,21 @@ def _build_offset_row(topic: str, index: int, commit: CommittedOffset, partition
     )
 
 
-async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeSlice) -> tuple[MemberRow, ...]:
+async def _read_members(
+    group: AnyGroup, image: MetadataImage, user: HttpUser, time_slice: TimeSlice
+) -> tuple[MemberRow, ...]:
     rows = []
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
     for member in list(islice(members, MAX_SHOWN_MEMBERS)):
         if isinstance(member, ConsumerGroupMember):
-            instance_id, assignment_lines = member.instance_id, _format_consumer_assignment(member.assigned, image)
+            instance_id, assignment_lines = (
+                member.instance_id,
+                _format_consumer_assignment(member.assigned, image, user),
+            )
         else:
             instance_id = member.group_instance_id
             is_consumer = member.protocol_type == CONSUMER_PROTOCOL_TYPE
-            assignment_lines = _format_classic_assignment(member.assignment) if is_consumer else ()
+            assignment_lines = _format_classic_assignment(member.assignment, user) if is_consumer else ()
         rows.append(
             MemberRow(
                 member_id=member.member_id,
@@ -162,24 +179,28 @@ async def _read_members(group: AnyGroup, image: MetadataImage, time_slice: TimeS
     return tuple(rows)
 
 
-def _format_classic_assignment(data: bytes) -> tuple[str, ...]:
+def _format_classic_assignment(data: bytes, user: HttpUser) -> tuple[str, ...]:
     if len(data) > MAX_ASSIGNMENT_BYTES:
         return ("too large to display",)
     try:
         assigned = parse_assignment(data).assigned_partitions if data else []
     except ProtocolError:
         return ()
-    return _format_assignment([(entry.topic, entry.partitions) for entry in assigned])
+    return _format_assignment([(entry.topic, entry.partitions) for entry in assigned], user)
 
 
-def _format_consumer_assignment(assigned: Mapping[bytes, Collection[int]], image: MetadataImage) -> tuple[str, ...]:
+def _format_consumer_assignment(
+    assigned: Mapping[bytes, Collection[int]], image: MetadataImage, user: HttpUser
+) -> tuple[str, ...]:
     topics_by_id = image.topics_by_id
     return _format_assignment(
-        [(topics_by_id[topic_id].name, indexes) for topic_id, indexes in assigned.items() if topic_id in topics_by_id]
+        [(topics_by_id[topic_id].name, indexes) for topic_id, indexes in assigned.items() if topic_id in topics_by_id],
+        user,
     )
 
 
-def _format_assignment(assigned: Sequence[tuple[str, Collection[int]]]) -> tuple[str, ...]:
+def _format_assignment(assigned: Sequence[tuple[str, Collection[int]]], user: HttpUser) -> tuple[str, ...]:
+    assigned = [(topic, indexes) for topic, indexes in assigned if user.is_authorized(TOPIC_DESCRIBE, topic)]
     omitted_count = len(assigned) - MAX_SHOWN_TOPICS
     displayed = [f"{topic}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]]
     return (*displayed, f"and {omitted_count} more topics") if omitted_count > 0 else tuple(displayed)

@@ -8,9 +8,18 @@ from odradek import _compiled
 from odradek._version import VERSION
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.damage import find_damaged_partitions
+from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.monitoring.status.formatting import pluralize
-from odradek.broker.monitoring.status.model import BrokerHealth, BrokerInfo, BrokerSummary, HealthIssue, HealthLevel
+from odradek.broker.monitoring.status.model import (
+    BrokerHealth,
+    BrokerInfo,
+    BrokerSummary,
+    HealthIssue,
+    HealthLevel,
+    Visibility,
+)
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 
 MAX_LISTED_ISSUES = 5
 """Issues of one type that are listed individually. The rest are summarized."""
@@ -19,8 +28,8 @@ SAMPLES_PER_MINUTE = 12
 LOW_DISK_SPACE_RATIO = 0.1
 
 
-def read_broker_summary(components: MonitoredComponents) -> BrokerSummary:
-    """Return the broker information and health shown on every page, with the most severe issues first."""
+def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> BrokerSummary:
+    """Return the broker information and health that `user` sees on every page, with the most severe issues first."""
     log_manager = components.log_manager
     meta_properties = (log_dir.properties for log_dir in log_manager.dirs)
     info = BrokerInfo(
@@ -34,12 +43,26 @@ def read_broker_summary(components: MonitoredComponents) -> BrokerSummary:
         uptime_seconds=components.uptime_seconds,
         now_ms=components.clock.now_ms(),
     )
-    issues = sorted(_find_issues(components), key=lambda issue: issue.level is not HealthLevel.ERROR)
-    return BrokerSummary(info=info, health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)))
+    if user.may_describe_cluster():
+        visibility = Visibility.EVERYTHING if user.may_describe_everything() else Visibility.CLUSTER
+    else:
+        visibility = Visibility.RESOURCES
+        info = info._replace(version="", form="", listeners=(), uptime_seconds=None)
+    issues = sorted(_find_issues(components, visibility), key=lambda issue: issue.level is not HealthLevel.ERROR)
+    return BrokerSummary(
+        info=info,
+        health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)),
+        principal=None if user.principal == ANONYMOUS_PRINCIPAL else user.principal,
+        visibility=visibility,
+    )
 
 
-def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
-    yield from _check_log_dirs(components)
+def _find_issues(components: MonitoredComponents, visibility: Visibility) -> Iterator[HealthIssue]:
+    if visibility is Visibility.RESOURCES:
+        return
+    yield from _check_log_dirs(components, visibility)
+    if visibility is Visibility.CLUSTER:  # the other issues name or count partitions
+        return
     yield from _check_partitions(components)
     coordinators = components.get_coordinators()
     if coordinators is not None:
@@ -53,11 +76,12 @@ def _find_issues(components: MonitoredComponents) -> Iterator[HealthIssue]:
         yield HealthIssue(HealthLevel.WARNING, f"Clients were recently delayed or rejected by the limit {limit}.")
 
 
-def _check_log_dirs(components: MonitoredComponents) -> Iterator[HealthIssue]:
+def _check_log_dirs(components: MonitoredComponents, visibility: Visibility) -> Iterator[HealthIssue]:
     disk_space_by_dir = components.log_dir_monitor.disk_space
     for log_dir in components.log_manager.dirs:
         if log_dir.failure is not None:
-            yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline: {log_dir.failure}")
+            cause = f": {log_dir.failure}" if visibility is Visibility.EVERYTHING else "."  # it can name a partition
+            yield HealthIssue(HealthLevel.ERROR, f"Log directory {log_dir.path} is offline{cause}")
         elif log_dir.disk.is_stalled or log_dir.disk.is_full:
             yield HealthIssue(HealthLevel.ERROR, f"{log_dir.disk.unavailable_error()} Produce requests are rejected.")
         elif log_dir in disk_space_by_dir:

@@ -12,11 +12,13 @@ from collections import Counter
 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.status.model import DeliverySummary, Inventory, LogDirRow, PartitionRow, TopicRow
 from odradek.broker.monitoring.status.readers.groups import read_groups
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.security.acl import TOPIC_DESCRIBE
 
 
 class DeliverySummaryBuilder:
@@ -59,33 +61,39 @@ class DeliverySummaryBuilder:
         )
 
 
-async def read_inventory(components: MonitoredComponents) -> Inventory:
-    """List all topics, groups and log directories. During startup, only log directories are listed."""
+async def read_inventory(components: MonitoredComponents, user: HttpUser) -> Inventory:
+    """List the topics, groups and log directories that `user` may describe. Totals cover only the listed topics.
+
+    During startup, only log directories are listed.
+    """
     coordinators = components.get_coordinators()
     if coordinators is None:
-        return Inventory(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(components, None, None))
+        return Inventory(topics=(), groups=(), groups_error="", log_dirs=_read_log_dirs(components, user, None, None))
     log_counts_by_dir: Counter[str] = Counter()
     log_bytes_by_dir: Counter[str] = Counter()
     delivery_summary_builder = DeliverySummaryBuilder()
     topics = await _read_topics(
-        components, coordinators.image, log_counts_by_dir, log_bytes_by_dir, delivery_summary_builder
+        components, user, coordinators.image, log_counts_by_dir, log_bytes_by_dir, delivery_summary_builder
     )
     for move in components.log_dir_moves.active_moves():  # a future log uses space in the destination directory
-        log_counts_by_dir[move.destination.path] += 1
-        log_bytes_by_dir[move.destination.path] += move.future_log_bytes
-    groups, groups_error = await read_groups(components)
-    dirs = _read_log_dirs(components, log_counts_by_dir, log_bytes_by_dir)
+        if user.is_authorized(TOPIC_DESCRIBE, move.tp.topic):
+            log_counts_by_dir[move.destination.path] += 1
+            log_bytes_by_dir[move.destination.path] += move.future_log_bytes
+    groups, groups_error = await read_groups(components, user)
+    dirs = _read_log_dirs(components, user, log_counts_by_dir, log_bytes_by_dir)
+    delivery_stats = components.stats.deliveries if user.may_describe_everything() else DeliveryStats()
     return Inventory(
         topics=tuple(topics),
         groups=tuple(groups),
         groups_error=groups_error,
         log_dirs=dirs,
-        scheduled_delivery=delivery_summary_builder.build(components.stats.deliveries),
+        scheduled_delivery=delivery_summary_builder.build(delivery_stats),
     )
 
 
 async def _read_topics(
     components: MonitoredComponents,
+    user: HttpUser,
     image: MetadataImage,
     log_counts_by_dir: Counter[str],
     log_bytes_by_dir: Counter[str],
@@ -95,6 +103,9 @@ async def _read_topics(
     rows = []
     time_slice = TimeSlice(components.clock.monotonic_ns)
     for topic in tuple(image.topics_by_name.values()):
+        if not user.is_authorized(TOPIC_DESCRIBE, topic.name):
+            await time_slice.count_item_and_maybe_yield()
+            continue
         offline_count = segment_count = topic_size_bytes = record_count = 0
         pending_count: int | None = None
         for index in range(len(topic.partitions)):
@@ -132,15 +143,21 @@ async def _read_topics(
 
 
 def _read_log_dirs(
-    components: MonitoredComponents, log_counts_by_dir: Counter[str] | None, log_bytes_by_dir: Counter[str] | None
+    components: MonitoredComponents,
+    user: HttpUser,
+    log_counts_by_dir: Counter[str] | None,
+    log_bytes_by_dir: Counter[str] | None,
 ) -> tuple[LogDirRow, ...]:
+    if not user.may_describe_cluster():
+        return ()
+    shows_failures = user.may_describe_everything()  # a failure can name a partition
     log_manager, disk_space_by_dir = components.log_manager, components.log_dir_monitor.disk_space
     return tuple(
         LogDirRow(
             path=log_dir.path,
             is_online=log_dir.is_online,
             is_cordoned=log_dir.path in log_manager.cordoned_paths,
-            offline_reason=str(log_dir.failure or ""),
+            offline_reason=str(log_dir.failure or "") if shows_failures else "",
             log_count=log_counts_by_dir[log_dir.path] if log_counts_by_dir is not None and log_dir.is_online else None,
             size_bytes=log_bytes_by_dir[log_dir.path] if log_bytes_by_dir is not None and log_dir.is_online else None,
             total_bytes=space.total_bytes if (space := disk_space_by_dir.get(log_dir)) is not None else None,
@@ -150,25 +167,33 @@ def _read_log_dirs(
     )
 
 
-async def read_topic_partitions(components: MonitoredComponents, name: str) -> tuple[PartitionRow, ...] | None:
+async def read_topic_partitions(
+    components: MonitoredComponents, user: HttpUser, name: str
+) -> tuple[PartitionRow, ...] | None:
     """List a topic's partitions.
 
     Args:
         components: The broker components to read.
+        user: The user who requests the topic.
         name: The topic name.
 
     Returns:
-        One row per partition, or None if the topic does not exist or the broker is still starting.
+        One row per partition, or None if the topic does not exist, the user may not describe it, or the broker is
+        still starting.
     """
+    if not user.is_authorized(TOPIC_DESCRIBE, name, is_audited=True):
+        return None
     coordinators = components.get_coordinators()
     topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
     if topic is None:
         return None
     time_slice = TimeSlice(components.clock.monotonic_ns)
     rows = []
+    shows_log_dirs = user.may_describe_cluster()
     for index, partition_image in enumerate(topic.partitions):
         await time_slice.count_item_and_maybe_yield()
-        rows.append(_build_partition_row(components, name, index, partition_image))
+        row = _build_partition_row(components, name, index, partition_image)
+        rows.append(row if shows_log_dirs or not row.log_dir else row._replace(log_dir=None))
     return tuple(rows)
 
 

@@ -13,6 +13,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.status.model import GroupRow, MemberRow, OffsetRow
 from odradek.broker.monitoring.status.readers.groups import (
     MAX_ASSIGNMENT_BYTES,
@@ -53,7 +54,7 @@ def classic_group(name: str, *, protocol_type: str = "consumer", assignment: byt
 async def test_group_lag_is_summed_over_partitions(harness: StatusHarness) -> None:
     harness.groups.add(classic_group("g"), {"t": {0: 4, 1: 0}, "gone": {0: 9}})
     harness.groups.add(ConsumerGroup("h"))
-    assert await read_groups(harness.context) == (
+    assert await read_groups(harness.context, HttpUser()) == (
         [GroupRow("g", "classic", "Stable", 1, 3, 6), GroupRow("h", "consumer", "Empty", 0, 0, 0)],
         "",
     )
@@ -62,7 +63,7 @@ async def test_group_lag_is_summed_over_partitions(harness: StatusHarness) -> No
 async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> None:
     harness.groups.add(classic_group("g"))
     harness.groups.partitions["loading"] = 1
-    assert await read_groups(harness.context) == ([], "the group coordinator is loading")
+    assert await read_groups(harness.context, HttpUser()) == ([], "the group coordinator is loading")
 
 
 def test_lag_counts_to_the_high_watermark_and_is_negative_beyond_it(harness: StatusHarness) -> None:
@@ -88,7 +89,7 @@ def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarn
 
 
 async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow, ...]:
-    detail = await read_group(harness.context, group_id)
+    detail = await read_group(harness.context, HttpUser(), group_id)
     assert detail is not None
     return detail.members
 
@@ -96,7 +97,7 @@ async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow
 async def test_classic_group_detail(harness: StatusHarness) -> None:
     assigned = serialize_assignment({"t": [1, 0]}, subscription=subscription("t"))
     harness.groups.add(classic_group("g", assignment=assigned), {"t": {1: 0, 0: 4}})
-    detail = await read_group(harness.context, "g")
+    detail = await read_group(harness.context, HttpUser(), "g")
     assert detail is not None
     assert detail[1:] == (
         GroupRow("g", "classic", "Stable", 1, 2, 6),
@@ -139,13 +140,13 @@ async def test_members_and_topics_are_limited(harness: StatusHarness) -> None:
     for number in range(MAX_SHOWN_MEMBERS + 3):
         group.members[f"m{number}"] = ConsumerGroupMember(f"m{number}", assigned=assigned)
     harness.groups.add(group)
-    detail = await read_group(harness.context, "h")
+    detail = await read_group(harness.context, HttpUser(), "h")
     assert detail is not None
     assert (len(detail.members), detail.group.member_count) == (MAX_SHOWN_MEMBERS, MAX_SHOWN_MEMBERS + 3)
     assert detail.members[0].assignment[-2:] == (f"t{MAX_SHOWN_TOPICS - 1}: 0", "and 2 more topics")
 
 
 async def test_unknown_group_returns_none(harness: StatusHarness) -> None:
-    assert await read_group(harness.context, "unknown") is None
+    assert await read_group(harness.context, HttpUser(), "unknown") is None
     harness.coordinators = None
-    assert await read_group(harness.context, "unknown") is None
+    assert await read_group(harness.context, HttpUser(), "unknown") is None

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.status.model import BrokerHealth, HealthIssue, HealthLevel
 from odradek.broker.monitoring.status.readers.health import MAX_LISTED_ISSUES, read_broker_summary
 from odradek.config.views import LogConfig
@@ -28,11 +29,11 @@ def harness(tmp_path: Path) -> StatusHarness:
 
 
 def read_issues(harness: StatusHarness) -> list[tuple[HealthLevel, str]]:
-    return [(issue.level, issue.message) for issue in read_broker_summary(harness.context).health.issues]
+    return [(issue.level, issue.message) for issue in read_broker_summary(harness.context, HttpUser()).health.issues]
 
 
 def test_healthy_broker_has_no_issues(harness: StatusHarness) -> None:
-    info, health = read_broker_summary(harness.context)
+    info, health, *_ = read_broker_summary(harness.context, HttpUser())
     assert (info.node_id, info.uptime_seconds, info.listeners) == (1, 90, ("PLAINTEXT://127.0.0.1:9092",))
     assert len(info.cluster_id) == 22
     assert (health.is_ready, health.level, health.issues) == (True, HealthLevel.OK, ())
@@ -41,7 +42,7 @@ def test_healthy_broker_has_no_issues(harness: StatusHarness) -> None:
 def test_starting_broker_is_not_ready(harness: StatusHarness) -> None:
     harness.phase.current_phase = "log recovery"
     harness.coordinators = None
-    health = read_broker_summary(harness.context).health
+    health = read_broker_summary(harness.context, HttpUser()).health
     assert (health.is_ready, health.phase) == (False, "log recovery")
 
 
@@ -56,7 +57,7 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
         (HealthLevel.ERROR, "1 partition cannot be served: its log is offline."),
         (HealthLevel.WARNING, f"Log directory {first_dir.path} has 3% free space."),
     ]
-    assert read_broker_summary(harness.context).health.level is HealthLevel.ERROR
+    assert read_broker_summary(harness.context, HttpUser()).health.level is HealthLevel.ERROR
 
 
 def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusHarness) -> None:
