@@ -373,3 +373,43 @@ groups:
           summary: "{{ $labels.instance }} has reached the limit {{ $labels.limit }}"
           description: "The broker is delaying or rejecting clients."
           runbook: docs/how-to/alerts.md#odradeklimitreached
+
+  - name: odradek-security
+    rules:
+      - alert: OdradekCertificateExpiring
+        expr: (odradek_security_certificate_expiry_timestamp_seconds{job="odradek"} - time()) < 14 * 86400 >= 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Clients will reject the certificate after it expires."
+          runbook: docs/how-to/alerts.md#odradekcertificateexpiring
+      - alert: OdradekCertificateExpiryImminent
+        expr: odradek_security_certificate_expiry_timestamp_seconds{job="odradek"} - time() < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} has expired or expires within a day"
+          description: "Clients cannot open new connections with an expired certificate."
+          runbook: docs/how-to/alerts.md#odradekcertificateexpiryimminent
+      - alert: OdradekLoginsFailing
+        expr: sum by (job, instance, listener) (rate(odradek_security_logins_total{job="odradek", result="failure"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} logins per second fail on {{ $labels.listener }} of {{ $labels.instance }}"
+          description: "A client has outdated credentials, or an attacker is guessing passwords."
+          runbook: docs/how-to/alerts.md#odradekloginsfailing
+      - alert: OdradekOperationsDenied
+        expr: sum by (job, instance) (rate(odradek_security_denials_total{job="odradek"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} denies {{ $value | humanize }} operations per second"
+          description: "A client lacks an ACL, or is probing resources that it may not access."
+          runbook: docs/how-to/alerts.md#odradekoperationsdenied
+      - alert: OdradekJwksRefreshFailing
+        expr: increase(odradek_security_jwks_refresh_failures_total{job="odradek"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} failed to refresh the token signing keys of {{ $labels.listener }}"
+          description: "The broker still uses its previous keys, so it rejects tokens signed with newer ones."
+          runbook: docs/how-to/alerts.md#odradekjwksrefreshfailing

@@ -29,6 +29,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.types import TopicPartition
 from tests.support.log_cleaner import CleanerHarness
+from tests.support.monitored_security import FakeSecurity
 from tests.support.partition_host import NOW_MS, PartitionHost
 from tests.support.prometheus import build_registry
 
@@ -94,6 +95,7 @@ class MetricsHarness:
         self.now_ns = 0
         self.quotas = ClientQuotaPublisher(QuotaConfig(), NetworkConfig(), lambda: self.now_ns, cast(Any, None))
         self._exceed_quotas()
+        self.security = FakeSecurity(lambda: self.now_ns)
         fsync_stats = FsyncMetrics(lambda: 0)
         fsync_stats.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
@@ -118,6 +120,7 @@ class MetricsHarness:
             started_ns=0,
             retention=cast(Any, SimpleNamespace(last_run_duration_seconds=0.25)),
             get_coordinators=lambda: self.coordinators,
+            security=self.security,
         )
         lag = LagMonitor(host.manager, host.executors, host.clock)
         lag.latest = _lag_snapshot()

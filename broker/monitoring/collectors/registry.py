@@ -37,3 +37,7 @@ def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> 
     yield from lag_sources(lag_monitor)
     yield from controller_sources(components.get_coordinators)
     yield from process_sources(components.loop_monitor, components.durability)
+    if components.security is not None:
+        from odradek.broker.monitoring.collectors.security import security_sources
+
+        yield from security_sources(components.security)

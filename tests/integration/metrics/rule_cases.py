@@ -56,6 +56,12 @@ COMMITTED = series("kafka_consumergroup_current_offset_sum", f'{GROUP}, topic="t
 OLDEST = series("kafka_topic_partition_oldest_offset", 'topic="t", partition="0"')
 MEMBERS = series("kafka_consumergroup_members", GROUP)
 NEXT_DELIVERY_TIME = series("odradek_delivery_next_timestamp_seconds", 'topic="t", partition="0"')
+CERTIFICATE_EXPIRY = series("odradek_security_certificate_expiry_timestamp_seconds", 'listener="L"')
+FAILED_LOGINS = series("odradek_security_logins_total", 'listener="L", mechanism="PLAIN", result="failure"')
+SUCCESSFUL_LOGINS = series("odradek_security_logins_total", 'listener="L", mechanism="PLAIN", result="success"')
+DENIALS = series("odradek_security_denials_total", 'operation="READ", resource_type="TOPIC"')
+JWKS_FAILURES = series("odradek_security_jwks_refresh_failures_total", 'listener="L"')
+DAY_S = 86_400
 USABLE = series("odradek_log_dir_usable_bytes", DIRECTORY)
 
 
@@ -75,6 +81,11 @@ def group(label: str, *, lag: str, committed: str, members: int, lag_seconds: st
 
 # Every series that the rules query, for a busy, healthy broker with one active and one empty group.
 HEALTHY: Mapping[str, str] = {
+    CERTIFICATE_EXPIRY: constant(90 * DAY_S),
+    SUCCESSFUL_LOGINS: growing(600),
+    FAILED_LOGINS: growing(1),
+    DENIALS: growing(1),
+    JWKS_FAILURES: constant(0),
     series("up"): constant(1),
     series("kafka_server_kafkaserver_brokerstate"): constant(3),
     series("process_start_time_seconds"): constant(1_700_000_000),
@@ -238,4 +249,9 @@ CASES = (
     ),
     Case("OdradekLimitReached", 15, {series("odradek_limit_hits_total", 'limit="l"'): growing_from(10, 1)}),
     Case("OdradekFileDescriptors", 20, {series("process_open_fds"): step_change(10, 100, 17_000)}),
+    Case("OdradekCertificateExpiring", 11, {CERTIFICATE_EXPIRY: constant(14 * DAY_S + 630)}),
+    Case("OdradekCertificateExpiryImminent", 10, {CERTIFICATE_EXPIRY: step_change(10, 90 * DAY_S, 0)}),
+    Case("OdradekLoginsFailing", 20, {FAILED_LOGINS: growing_from(10, 600)}),
+    Case("OdradekOperationsDenied", 20, {DENIALS: growing_from(10, 600)}),
+    Case("OdradekJwksRefreshFailing", 10, {JWKS_FAILURES: step_change(10, 0, 1)}),
 )

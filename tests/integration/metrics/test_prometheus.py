@@ -29,6 +29,8 @@ VALUES = {"__rate_interval": f"{RATE_S}s", "instance": ".+", "topic": ".+", "gro
 EMPTY_WHEN_HEALTHY = {
     ("odradek-overview", "Alerts"): "no alert fires",
 }
+SECURITY_DASHBOARD = "odradek-security"
+"""Empty without security features, so tests/integration/test_http_security.py checks it."""
 # Alerts that depend on the test machine's disk and speed rather than on the broker.
 HOST_DEPENDENT_ALERTS = {
     "OdradekDeliveryLate",
@@ -42,7 +44,7 @@ HOST_DEPENDENT_ALERTS = {
 }
 
 
-@pytest.mark.parametrize("uid", sorted(grafana.dashboards()))
+@pytest.mark.parametrize("uid", sorted(grafana.dashboards().keys() - {SECURITY_DASHBOARD}))
 def test_every_panel_has_data(monitored_broker: MonitoredBroker, uid: str) -> None:
     empty: list[PanelQuery] = []
     for panel_query in grafana.panel_queries():

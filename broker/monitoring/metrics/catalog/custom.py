@@ -503,3 +503,42 @@ GROUP_OMITTED_SERIES = _metric(
     "Series omitted because of the limits of 5,000 groups, 20,000 (group, topic) and 20,000 (group, partition) pairs",
     ("of",),
 )
+
+# --- security ---
+
+LOGINS = _metric(
+    "odradek_security_logins",
+    MetricType.COUNTER,
+    "Logins by result (success or failure). The mechanism SSL is a TLS handshake; every HTTP request is a login",
+    ("listener", "mechanism", "result"),
+)
+REAUTHENTICATIONS = _metric(
+    "odradek_security_reauthentications",
+    MetricType.COUNTER,
+    "SASL re-authentications of open connections (KIP-368) by result (success or failure)",
+    ("listener", "mechanism", "result"),
+)
+DENIALS = _metric(
+    "odradek_security_denials",
+    MetricType.COUNTER,
+    "Operations that the authorizer denied, excluding resources that are only omitted from a listing",
+    ("operation", "resource_type"),
+)
+SUPPRESSED_AUDIT_EVENTS = _metric(
+    "odradek_security_suppressed_audit_events",
+    MetricType.COUNTER,
+    "Events that the rate limit kept out of the audit log; the other counters include them",
+)
+ACLS = _metric("odradek_security_acls", MetricType.GAUGE, "ACLs that the authorizer enforces")
+CERTIFICATE_EXPIRY = _metric(
+    "odradek_security_certificate_expiry_timestamp_seconds",
+    MetricType.GAUGE,
+    "Unix time at which the listener's certificate expires",
+    ("listener",),
+)
+JWKS_REFRESH_FAILURES = _metric(
+    "odradek_security_jwks_refresh_failures",
+    MetricType.COUNTER,
+    "Failed attempts to refresh the keys that verify OAUTHBEARER tokens",
+    ("listener",),
+)

@@ -19,6 +19,25 @@ CONNECTIONS = _metric(
 CONNECTIONS_ACCEPTED = _metric(
     "kafka_server_socketservermetrics_connection_creation", MetricType.COUNTER, "Client connections accepted"
 )
+SUCCESSFUL_AUTHENTICATIONS = _metric(
+    "kafka_server_socketservermetrics_successful_authentication", MetricType.COUNTER, "Successful logins", ("listener",)
+)
+FAILED_AUTHENTICATIONS = _metric(
+    "kafka_server_socketservermetrics_failed_authentication", MetricType.COUNTER, "Failed logins", ("listener",)
+)
+SUCCESSFUL_REAUTHENTICATIONS = _metric(
+    "kafka_server_socketservermetrics_successful_reauthentication",
+    MetricType.COUNTER,
+    "Successful re-authentications",
+    ("listener",),
+)
+FAILED_REAUTHENTICATIONS = _metric(
+    "kafka_server_socketservermetrics_failed_reauthentication",
+    MetricType.COUNTER,
+    "Failed re-authentications",
+    ("listener",),
+)
+ACLS = _metric("kafka_server_plugins_acls_total_count", MetricType.GAUGE, "ACLs that the authorizer enforces")
 PARTITIONS = _metric("kafka_server_replicamanager_partitioncount", MetricType.GAUGE, "Partitions hosted on this broker")
 LEADERS = _metric("kafka_server_replicamanager_leadercount", MetricType.GAUGE, "Partitions led by this broker")
 OFFLINE_REPLICAS = _metric(
