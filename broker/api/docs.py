@@ -72,8 +72,11 @@ _INTRODUCTION = """\
 These APIs behave as in Apache Kafka 4.3, apart from the [documented differences](compatibility.md). A request with an
 unsupported version closes the connection, except for ApiVersions, which returns a version 0 response.
 
-| Key | API | Versions | Handler |
-|---:|---|---|---|
+The permissions are those that the API may check if [ACLs are enabled](../how-to/acls.md). Which of them a request needs
+depends on its contents, and some are alternatives. An API without permissions is open to every client.
+
+| Key | API | Versions | Permissions | Handler |
+|---:|---|---|---|---|
 """
 
 _UNSUPPORTED_SECTION = """
@@ -98,7 +101,11 @@ def render_apis() -> str:
 
 def format_api_name(key: ApiKey) -> str:
     """Return the API's CamelCase name, as used in the Kafka documentation."""
-    return "".join(word.capitalize() for word in key.name.split("_"))
+    return _to_camel_case(key.name)
+
+
+def _to_camel_case(name: str) -> str:
+    return "".join(word.capitalize() for word in name.split("_"))
 
 
 def _render_row(route: Route) -> str:
@@ -106,7 +113,12 @@ def _render_row(route: Route) -> str:
     if route.reject_below_version > route.min_version:
         versions += f"; below {route.reject_below_version} advertised for old clients, rejected when used"
     module = route.handler.__module__.replace(".", "/")
-    return f"| {int(route.api_key)} | {format_api_name(route.api_key)} | {versions} | `{module}.py` |\n"
+    permissions = ", ".join(
+        f"{_to_camel_case(operation.name)} on {_to_camel_case(resource_type.name)}"
+        for operation, resource_type in route.permissions or ()
+    )
+    cells = (int(route.api_key), format_api_name(route.api_key), versions, permissions or "None", f"`{module}.py`")
+    return f"| {' | '.join(map(str, cells))} |\n"
 
 
 if __name__ == "__main__":

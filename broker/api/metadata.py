@@ -8,15 +8,15 @@ Metadata (key 3), versions 0 to 13:
 - If a request auto-creates a topic, the response already lists the topic's partitions. Kafka first returns
   UNKNOWN_TOPIC_OR_PARTITION and relies on the client to retry.
 - A topic's response entry is cached until the topic or the brokers change. The encoded response for all topics is
-  cached until any metadata changes. Listing thousands of partitions would otherwise block the event loop for many
-  milliseconds.
+  cached until any metadata, including an ACL, changes. Listing thousands of partitions would otherwise block the event
+  loop for many milliseconds.
 
 DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 adds fenced brokers.
 
 DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966).
 
-All addresses refer to the listener that received the request. ACLs are not enforced, so all operations are authorized
-and all topics are visible.
+All addresses refer to the listener that received the request. A listing omits the topics that the client may not
+describe. If it names such a topic, it gets TOPIC_AUTHORIZATION_FAILED whether or not the topic exists.
 
 See Kafka's KafkaApis.handleTopicMetadataRequest, DescribeTopicPartitionsRequestHandler and AutoTopicCreationManager.
 """
@@ -35,7 +35,8 @@ from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import CLUSTER_CREATE, CLUSTER_DESCRIBE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
@@ -66,8 +67,6 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.segment.names import is_valid_topic_name
 
 AUTHORIZED_OPERATIONS_OMITTED = -(2**31)
-TOPIC_AUTHORIZED_OPERATIONS = 3576
-"""Bit mask of READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS."""
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +83,8 @@ MAX_EAGER_PARTITIONS = 1000
 MAX_CACHED_RESPONSES = 8
 """Limit on cached all-topics responses, each of which can take megabytes.
 
-One response is cached per combination of API version, listener and request flags. Few combinations occur in practice.
+One response is cached per combination of API version, listener and request flags. With an authorizer, the principal and
+host are part of the combination.
 """
 
 BROKER_ENDPOINT_TYPE = 1
@@ -108,31 +108,19 @@ class TopicMetadataCache:
         self._last_seen_topics: object = None
         self._replica_lists: dict[tuple[int, ...], list[int]] = {}
 
-    def get_all(self, image: MetadataImage, *, include_authorized_operations: bool) -> list[MetadataResponseTopic]:
-        """Return the response entries for all topics in `image`."""
-        return lazy_map(
-            lambda topic: self.get(image, topic, include_authorized_operations=include_authorized_operations),
-            image.topics_by_name.values(),
-        )
-
-    def get(
-        self, image: MetadataImage, topic: TopicImage, *, include_authorized_operations: bool
-    ) -> MetadataResponseTopic:
+    def get(self, image: MetadataImage, topic: TopicImage) -> MetadataResponseTopic:
         """Return the response entry for a topic, building it if it is not cached."""
         if (
             image.end_offset < self._newest_offset
         ):  # a response that is still being encoded must not evict newer entries
-            return TopicMetadataCache().get(image, topic, include_authorized_operations=include_authorized_operations)
+            return TopicMetadataCache().get(image, topic)
         self._newest_offset = image.end_offset
         if self._last_seen_topics is not image.topics_by_name or self._last_seen_brokers is not image.brokers:
             self._evict_stale(image)
         cached = self._entries.get(topic.name)
         if cached is None or cached[0] is not topic:
             cached = self._entries[topic.name] = topic, self._build(image, topic)
-        entry = cached[1]
-        if include_authorized_operations:
-            return replace(entry, topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS)
-        return entry
+        return cached[1]
 
     def _evict_stale(self, image: MetadataImage) -> None:
         """Evict all entries if the brokers changed, otherwise only those of changed or deleted topics."""
@@ -192,14 +180,14 @@ def _find_offline_replicas(image: MetadataImage, partition: PartitionImage) -> l
     return [replica for replica in partition.replicas if replica in offline or replica in partition.isr]
 
 
-def describe_topic_partitions(
-    image: MetadataImage, request: DescribeTopicPartitionsRequest, *, max_partitions: int
+async def describe_topic_partitions(
+    image: MetadataImage, request: DescribeTopicPartitionsRequest, context: RequestContext, *, max_partitions: int
 ) -> DescribeTopicPartitionsResponse:
     """Build one page of a DescribeTopicPartitions response.
 
     Topics are sorted by name. If the partition limit is reached, the next cursor identifies the first omitted
-    partition. An unknown topic is reported once, on the page where it would appear. Mirrors
-    KRaftMetadataCache.describeTopicResponse.
+    partition. An unknown topic is reported once, on the page where it would appear. Denied topics come last if the
+    request names them. Mirrors KRaftMetadataCache.describeTopicResponse.
     """
     is_all_topics = not request.topics
     names = sorted(image.topics_by_name if is_all_topics else {topic.name: None for topic in request.topics})
@@ -208,10 +196,17 @@ def describe_topic_partitions(
         if cursor.partition_index < 0 or not (is_all_topics or cursor.topic_name in names):
             return _build_invalid_cursor_response(names if not is_all_topics else [cursor.topic_name])
         names = [name for name in names if name >= cursor.topic_name]
+    denied: set[str] = set()
+    if context.authorizer is not None:
+        denied = {
+            n async for n in sliced(names) if not context.is_authorized(TOPIC_DESCRIBE, n, audit=not is_all_topics)
+        }
     remaining_partitions = max(1, min(request.response_partition_limit, max_partitions))
     response = DescribeTopicPartitionsResponse()
-    page: list[DescribeTopicPartitionsResponseTopic | str] = []  # an unknown topic is represented by its name
+    page: list[DescribeTopicPartitionsResponseTopic | str] = []  # a topic with an error is represented by its name
     for name in names:
+        if name in denied:
+            continue
         if remaining_partitions == 0:
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=0)
             break
@@ -226,7 +221,18 @@ def describe_topic_partitions(
         if first_partition + partition_count < len(topic.partitions):
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=first_partition + partition_count)
             break
-    response.topics = lazy_map(lambda item: _describe_unknown_topic(item) if isinstance(item, str) else item, page)
+    if denied and not is_all_topics:
+        page += [name for name in names if name in denied]
+
+    def describe(item: DescribeTopicPartitionsResponseTopic | str) -> DescribeTopicPartitionsResponseTopic:
+        if isinstance(item, str):
+            if item in denied:
+                return DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED, name=item)
+            item = _describe_unknown_topic(item)
+        item.topic_authorized_operations = context.authorized_operations(ResourceType.TOPIC, item.name or "")
+        return item
+
+    response.topics = lazy_map(describe, page)
     return response
 
 
@@ -247,7 +253,6 @@ def _describe_topic(
             _describe_partition(image, partition_index, topic.partitions[partition_index], live_broker_ids)
             for partition_index in range(first_partition, first_partition + count)
         ],
-        topic_authorized_operations=TOPIC_AUTHORIZED_OPERATIONS,
     )
 
 
@@ -300,23 +305,35 @@ class MetadataApi:
         self._broker_cache: dict[str, list[MetadataResponseBroker]] = {}
         self._broker_cache_source: object = None
         # Encoded all-topics responses, valid only for `_response_cache_image`.
-        self._response_cache: dict[tuple[int, ListenerConfig, bool, bool], EncodedResponse] = {}
+        self._response_cache: dict[tuple[int, ListenerConfig, bool, bool, tuple[str, str] | None], EncodedResponse] = {}
         self._response_cache_image: MetadataImage | None = None
         self._encoding_lock = asyncio.Lock()  # lets concurrent requests share a response instead of each encoding it
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.METADATA, 0, 13, self.metadata),
-            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster),
-            Route(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, 0, self.describe_topic_partitions, is_listing=True),
+            Route(
+                ApiKey.METADATA,
+                0,
+                13,
+                self.metadata,
+                permissions=(TOPIC_DESCRIBE, TOPIC_CREATE, CLUSTER_CREATE, CLUSTER_DESCRIBE),
+            ),
+            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster, permissions=(CLUSTER_DESCRIBE,)),
+            Route(
+                ApiKey.DESCRIBE_TOPIC_PARTITIONS,
+                0,
+                0,
+                self.describe_topic_partitions,
+                permissions=(TOPIC_DESCRIBE,),
+                is_listing=True,
+            ),
         )
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:
         """Return the brokers and the requested topics, which may be all or none."""
         version = context.api_version
         requested_topics = request.topics
-        include_authorized_operations = request.include_topic_authorized_operations
         if requested_topics is None or (version == 0 and not requested_topics):
             return await self._get_all_topics_response(request, context)
         if not requested_topics:
@@ -327,14 +344,14 @@ class MetadataApi:
             topics = lazy_map(_build_invalid_request_entry, requested_topics)
         elif any(topic.topic_id != ZERO_UUID for topic in requested_topics):
             topics = self._describe_topics_by_id(
-                (t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID),
-                include_authorized_operations=include_authorized_operations,
+                (t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID), request, context
             )
         else:
             names = list(dict.fromkeys(topic.name or "" for topic in requested_topics))
+            uncreatable: Collection[str] = ()
             if request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
-                await self._auto_create_topics(names, context)
-            topics = self._describe_topics_by_name(names, include_authorized_operations=include_authorized_operations)
+                uncreatable = await self._auto_create_topics(names, context)
+            topics = self._describe_topics_by_name(names, uncreatable, request, context)
         return self._build_response(topics, request, context)
 
     async def describe_cluster(
@@ -362,7 +379,7 @@ class MetadataApi:
             cluster_id=image.cluster_id,
             controller_id=self._config.node_id if includes_local_broker else NO_CONTROLLER,
             brokers=brokers,
-            cluster_authorized_operations=CLUSTER_AUTHORIZED_OPERATIONS
+            cluster_authorized_operations=context.cluster_authorized_operations()
             if request.include_cluster_authorized_operations
             else AUTHORIZED_OPERATIONS_OMITTED,
         )
@@ -371,8 +388,8 @@ class MetadataApi:
         self, request: DescribeTopicPartitionsRequest, context: RequestContext
     ) -> DescribeTopicPartitionsResponse:
         """Return one page of partitions, sorted by topic name."""
-        return describe_topic_partitions(
-            self._controller.image, request, max_partitions=self._config.max_request_partition_size_limit
+        return await describe_topic_partitions(
+            self._controller.image, request, context, max_partitions=self._config.max_request_partition_size_limit
         )
 
     async def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
@@ -381,19 +398,27 @@ class MetadataApi:
         if self._response_cache_image is not image or len(self._response_cache) >= MAX_CACHED_RESPONSES:
             self._response_cache_image = image
             self._response_cache = {}
-        include_authorized_operations = request.include_topic_authorized_operations
         key = (
             context.api_version,
             context.listener,
-            include_authorized_operations,
+            request.include_topic_authorized_operations,
             request.include_cluster_authorized_operations,
+            None if context.authorizer is None else (context.principal, context.client_host),
         )
         responses = self._response_cache  # replaced if the image changes during encoding
         if key in responses:
             return responses[key]
         async with self._encoding_lock:
             if key not in responses:
-                topics = self._topic_cache.get_all(image, include_authorized_operations=include_authorized_operations)
+                visible: Collection[TopicImage] = image.topics_by_name.values()
+                if context.authorizer is not None:
+                    visible = [
+                        t async for t in sliced(visible) if context.is_authorized(TOPIC_DESCRIBE, t.name, audit=False)
+                    ]
+                topics = lazy_map(
+                    lambda topic: _add_authorized_operations(self._topic_cache.get(image, topic), request, context),
+                    visible,
+                )
                 body = bytearray()
                 await collect(
                     encode_incrementally(self._build_response(topics, request, context), context.api_version, body, {})
@@ -410,21 +435,27 @@ class MetadataApi:
             cluster_id=image.cluster_id,
             controller_id=self._controller_id(image),
             topics=topics,
-            cluster_authorized_operations=CLUSTER_AUTHORIZED_OPERATIONS
+            cluster_authorized_operations=context.cluster_authorized_operations()
             if request.include_cluster_authorized_operations
             else AUTHORIZED_OPERATIONS_OMITTED,
         )
 
-    async def _auto_create_topics(self, names: Iterable[str], context: RequestContext) -> None:
-        """Create the missing topics that have valid names.
+    async def _auto_create_topics(self, names: Iterable[str], context: RequestContext) -> set[str]:
+        """Create the missing topics that the client may describe, and return those that it may not create.
 
-        Failures are only logged. The response then reports UNKNOWN_TOPIC_OR_PARTITION for the topic.
+        Other failures are only logged. The response then reports UNKNOWN_TOPIC_OR_PARTITION for the topic.
         """
         existing = self._controller.image.topics_by_name
-        candidates = await collect(n if n not in existing and is_valid_topic_name(n) else "" for n in names)
-        missing = [name for name in candidates if name and name != CLUSTER_METADATA]
+        missing, uncreatable = [], set()
+        async for name in sliced(names):
+            if name in existing or not context.is_authorized(TOPIC_DESCRIBE, name, audit=False):
+                continue
+            if not (context.is_authorized(CLUSTER_CREATE, audit=False) or context.is_authorized(TOPIC_CREATE, name)):
+                uncreatable.add(name)
+            elif is_valid_topic_name(name) and name != CLUSTER_METADATA:
+                missing.append(name)
         if not missing:
-            return
+            return uncreatable
         quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
         try:
             results = await self._controller.auto_create_topics(
@@ -432,38 +463,45 @@ class MetadataApi:
             )
         except MetadataError as exc:
             logger.debug("auto-creation failed topics=%d reason=%s", len(missing), exc)
-            return
+            return uncreatable
         for result in results:
             if result.error is not None:
                 logger.debug("auto-creation rejected topic=%s reason=%s", result.name, result.error)
+        return uncreatable
 
     def _describe_topics_by_name(
-        self, names: Collection[str], *, include_authorized_operations: bool
+        self, names: Collection[str], uncreatable: Collection[str], request: MetadataRequest, context: RequestContext
     ) -> list[MetadataResponseTopic]:
         image = self._controller.image
-        operations = TOPIC_AUTHORIZED_OPERATIONS if include_authorized_operations else AUTHORIZED_OPERATIONS_OMITTED
 
         def describe(name: str) -> MetadataResponseTopic:
+            if name in uncreatable or not context.is_authorized(TOPIC_DESCRIBE, name):
+                return MetadataResponseTopic(
+                    error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+                    name=name,
+                    is_internal=name in uncreatable and name in INTERNAL_TOPICS,
+                )
             topic = image.topics_by_name.get(name)
             if topic is not None:
-                return self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
+                return _add_authorized_operations(self._topic_cache.get(image, topic), request, context)
             code = (
                 ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_valid_topic_name(name) else ErrorCode.INVALID_TOPIC_EXCEPTION
             )
-            return MetadataResponseTopic(error_code=code, name=name, topic_authorized_operations=operations)
+            return _add_authorized_operations(MetadataResponseTopic(error_code=code, name=name), request, context)
 
         return lazy_map(describe, names)
 
     def _describe_topics_by_id(
-        self, topic_ids: Iterable[bytes], *, include_authorized_operations: bool
+        self, topic_ids: Iterable[bytes], request: MetadataRequest, context: RequestContext
     ) -> list[MetadataResponseTopic]:
         image = self._controller.image
 
         def describe(topic_id: bytes) -> MetadataResponseTopic:
             topic = image.topics_by_id.get(topic_id)
-            if topic is None:
-                return MetadataResponseTopic(error_code=ErrorCode.UNKNOWN_TOPIC_ID, name=None, topic_id=topic_id)
-            return self._topic_cache.get(image, topic, include_authorized_operations=include_authorized_operations)
+            if topic is None or not context.is_authorized(TOPIC_DESCRIBE, topic.name):
+                code = ErrorCode.UNKNOWN_TOPIC_ID if topic is None else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                return MetadataResponseTopic(error_code=code, name=None, topic_id=topic_id)
+            return _add_authorized_operations(self._topic_cache.get(image, topic), request, context)
 
         return lazy_map(describe, dict.fromkeys(topic_ids))
 
@@ -495,6 +533,17 @@ class MetadataApi:
     def _controller_id(self, image: MetadataImage) -> int:
         broker = image.brokers.get(self._config.node_id)
         return NO_CONTROLLER if broker is None or broker.fenced else broker.broker_id
+
+
+def _add_authorized_operations(
+    entry: MetadataResponseTopic, request: MetadataRequest, context: RequestContext
+) -> MetadataResponseTopic:
+    """Return a copy of an entry with the client's operations if it asked for them, otherwise the entry itself."""
+    if not request.include_topic_authorized_operations:
+        return entry
+    return replace(
+        entry, topic_authorized_operations=context.authorized_operations(ResourceType.TOPIC, entry.name or "")
+    )
 
 
 def _build_invalid_request_entry(topic: MetadataRequestTopic) -> MetadataResponseTopic:

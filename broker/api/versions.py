@@ -53,7 +53,7 @@ class ApiVersionsApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.API_VERSIONS, 0, 4, self.api_versions),)
+        return (Route(ApiKey.API_VERSIONS, 0, 4, self.api_versions, permissions=()),)  # clients send it before login
 
     async def api_versions(self, request: ApiVersionsRequest, context: RequestContext) -> ApiVersionsResponse:
         """List the supported APIs and features."""

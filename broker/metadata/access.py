@@ -65,6 +65,7 @@ class AccessImageBuilder:
         self._changed_quotas: dict[QuotaEntity, dict[str, float]] = {}
         self._credentials: dict[CredentialKey, ScramCredential] | None = None
         self._acls: dict[bytes, Acl] | None = None
+        self.changed_acl_ids: dict[bytes, None] = {}  # an ordered set
 
     def replay(self, record: object) -> bool:
         """Apply a quota, credential or ACL record. Return False for any other record type."""
@@ -78,6 +79,7 @@ class AccessImageBuilder:
             case RemoveUserScramCredentialRecord():
                 self._mutable_credentials().pop((record.name, record.mechanism), None)
             case AccessControlEntryRecord():
+                self.changed_acl_ids[record.id] = None
                 self._mutable_acls()[record.id] = Acl(
                     record.resource_type,
                     record.resource_name,
@@ -88,6 +90,7 @@ class AccessImageBuilder:
                     record.permission_type,
                 )
             case RemoveAccessControlEntryRecord():
+                self.changed_acl_ids[record.id] = None
                 self._mutable_acls().pop(record.id, None)
             case _:
                 return False

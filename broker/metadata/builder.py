@@ -161,6 +161,7 @@ class MetadataImageBuilder:
         )
         return image, delta._replace(
             changed_configs=frozenset(self._changed_configs),
+            changed_acl_ids=tuple(self._access.changed_acl_ids),
             brokers_changed=self._brokers is not None,
             features_changed=self._features is not None,
         )

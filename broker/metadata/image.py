@@ -189,6 +189,8 @@ class MetadataDelta(NamedTuple):
     """Partitions of new topics, and partitions added to existing topics."""
     changed_partitions: tuple[PartitionDelta, ...] = ()
     changed_configs: frozenset[ConfigResource] = frozenset()
+    changed_acl_ids: tuple[bytes, ...] = ()
+    """Ids of the ACLs that were added or removed."""
     brokers_changed: bool = False
     features_changed: bool = False
 
@@ -207,6 +209,7 @@ def full_delta(image: MetadataImage) -> MetadataDelta:
         created_topics=topics,
         created_partitions=tuple(entry for topic in topics for entry in iter_partition_deltas(topic)),
         changed_configs=frozenset(image.configs),
+        changed_acl_ids=tuple(image.access.acls),
         brokers_changed=True,
         features_changed=True,
     )

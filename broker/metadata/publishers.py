@@ -114,7 +114,7 @@ def _describe_changes(previous: MetadataImage, delta: MetadataDelta, image: Meta
         for name, old, new in _diff(previous.features, image.features):
             yield "feature changed feature=%s level=%s previous_level=%s", (name, new or 0, old or 0)
     if image.access is not previous.access:
-        yield from _describe_access_changes(previous, image)
+        yield from _describe_access_changes(previous, delta, image)
 
 
 def _describe_topic_changes(previous: MetadataImage, delta: MetadataDelta) -> Iterator[LogLine]:
@@ -145,7 +145,7 @@ def _describe_config_changes(
         yield "configs changed %s=%s %s", (label, name or "(default)", changes_text)
 
 
-def _describe_access_changes(previous: MetadataImage, image: MetadataImage) -> Iterator[LogLine]:
+def _describe_access_changes(previous: MetadataImage, delta: MetadataDelta, image: MetadataImage) -> Iterator[LogLine]:
     for entity, _, quotas in _diff(previous.access.quotas, image.access.quotas):
         entity_text = " ".join(f"{entity_type}={'(default)' if name is None else name}" for entity_type, name in entity)
         quota_text = ", ".join(f"{key}={value:g}" for key, value in sorted((quotas or {}).items()))
@@ -153,8 +153,10 @@ def _describe_access_changes(previous: MetadataImage, image: MetadataImage) -> I
     for (user, mechanism), _, credential in _diff(previous.access.credentials, image.access.credentials):
         action = "removed" if credential is None else "set"
         yield f"credential {action} user=%s mechanism=%d", (user, mechanism)
-    for _, old, new in _diff(previous.access.acls, image.access.acls):
-        yield ("acl removed %s", (old,)) if new is None else ("acl added %s", (new,))
+    for acl_id in delta.changed_acl_ids:
+        old, new = previous.access.acls.get(acl_id), image.access.acls.get(acl_id)
+        if old != new:
+            yield ("acl removed %s", (old,)) if new is None else ("acl added %s", (new,))
 
 
 def _diff(old: Mapping[K, V], new: Mapping[K, V]) -> Iterator[tuple[K, V | None, V | None]]:

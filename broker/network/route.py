@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -100,6 +101,16 @@ class RequestContext:
         return authorizer is None or authorizer.authorize(
             self.principal, self.client_host, permission, name, self.api_key if audit else None
         )
+
+    def get_filter(self, permission: Permission) -> Callable[[str], bool] | None:
+        """Return a function that tests a resource name without auditing, or None if there is no authorizer.
+
+        Args:
+            permission: The operation and resource type.
+        """
+        if self.authorizer is None:
+            return None
+        return partial(self.authorizer.authorize, self.principal, self.client_host, permission, api_key=None)
 
     def authorized_operations(self, resource_type: ResourceType, name: str) -> int:
         """Return the bit field of the operations that the client may perform on a resource (KIP-430).

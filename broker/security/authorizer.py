@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from ipaddress import IPv6Address
 from typing import Final
 
@@ -61,6 +62,8 @@ class StandardAuthorizer:
         self._acls: Mapping[bytes, Acl] | None = None
         # (resource type, pattern type, resource name) -> principal -> ACL id -> ACL
         self._by_pattern: dict[tuple[int, int, str], dict[str, dict[bytes, Acl]]] = {}
+        # (resource type, principal, operation) -> ACL id -> ALLOW rule
+        self._grants: dict[tuple[int, str, int], dict[bytes, Acl]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         self._decisions: dict[tuple[str, str, Permission, str | None], bool] = {}
         self.epoch = 0
@@ -70,21 +73,24 @@ class StandardAuthorizer:
         """Number of ACLs."""
         return len(self._acls or ())
 
-    def update(self, acls: Mapping[bytes, Acl]) -> None:
+    def update(self, acls: Mapping[bytes, Acl], changed_ids: Iterable[bytes] | None = None) -> None:
         """Replace the ACLs. The next decision uses the new ones.
 
         Args:
             acls: All ACLs by id. The mapping must not be modified afterwards.
+            changed_ids: The distinct ids that may differ from the previous update. None compares all ACLs.
         """
         if acls is self._acls:
             return
         previous = self._acls or {}
-        for acl_id, acl in previous.items():
-            if acls.get(acl_id) is not acl:
-                self._remove(acl_id, acl)
-        for acl_id, acl in acls.items():
-            if previous.get(acl_id) is not acl:
-                self._add(acl_id, acl)
+        if changed_ids is None or self._acls is None:
+            changed_ids = {*previous, *acls}
+        for acl_id in changed_ids:
+            old, new = previous.get(acl_id), acls.get(acl_id)
+            if old is not None and old is not new:
+                self._remove(acl_id, old)
+            if new is not None and old is not new:
+                self._add(acl_id, new)
         self._acls = acls
         self._decisions.clear()
         self.epoch += 1
@@ -201,25 +207,37 @@ class StandardAuthorizer:
         """Return whether any ALLOW pattern is not completely covered by a DENY pattern."""
         if self._evaluate(principal, host, permission, _UNNAMED_RESOURCE):
             return True
-        allowed: set[tuple[int, str]] = set()
-        denied: set[tuple[int, str]] = set()
-        for (resource_type, pattern_type, name), by_principal in self._by_pattern.items():
-            if resource_type == permission.resource_type:
-                for acl in _select_acls(by_principal, principal, host):
-                    if acl.operation in (permission.operation, AclOperation.ALL):
-                        (allowed if acl.permission_type == AclPermissionType.ALLOW else denied).add(
-                            (pattern_type, name)
-                        )
-        if (PatternType.LITERAL, WILDCARD) in denied:
+        if self._is_denied(principal, host, permission, PatternType.LITERAL, WILDCARD):
             return False
-        return (PatternType.LITERAL, WILDCARD) in allowed or any(
-            not any((PatternType.PREFIXED, name[:length]) in denied for length in self._prefix_lengths)
-            for _, name in allowed - denied
+        for grantee in (principal, WILDCARD_PRINCIPAL):
+            for operation in (permission.operation, AclOperation.ALL):
+                for acl in self._grants.get((permission.resource_type, grantee, operation), {}).values():
+                    if acl.host in (host, WILDCARD) and not self._is_covered_by_deny(principal, host, permission, acl):
+                        return True
+        return False
+
+    def _is_covered_by_deny(self, principal: str, host: str, permission: Permission, grant: Acl) -> bool:
+        name = grant.resource_name
+        if grant.pattern_type == PatternType.LITERAL and name == WILDCARD:
+            return False
+        return self._is_denied(principal, host, permission, grant.pattern_type, name) or any(
+            self._is_denied(principal, host, permission, PatternType.PREFIXED, name[:length])
+            for length in self._prefix_lengths
+        )
+
+    def _is_denied(self, principal: str, host: str, permission: Permission, pattern_type: int, name: str) -> bool:
+        """Return whether a DENY rule with exactly this pattern applies."""
+        by_principal = self._by_pattern.get((permission.resource_type, pattern_type, name))
+        return by_principal is not None and any(
+            acl.permission_type != AclPermissionType.ALLOW and acl.operation in (permission.operation, AclOperation.ALL)
+            for acl in _select_acls(by_principal, principal, host)
         )
 
     def _add(self, acl_id: bytes, acl: Acl) -> None:
         by_principal = self._by_pattern.setdefault((acl.resource_type, acl.pattern_type, acl.resource_name), {})
         by_principal.setdefault(acl.principal, {})[acl_id] = acl
+        if acl.permission_type == AclPermissionType.ALLOW:
+            self._grants.setdefault((acl.resource_type, acl.principal, acl.operation), {})[acl_id] = acl
         if acl.pattern_type == PatternType.PREFIXED:
             self._prefix_lengths[len(acl.resource_name)] += 1
 
@@ -231,6 +249,11 @@ class StandardAuthorizer:
             del by_principal[acl.principal]
         if not by_principal:
             del self._by_pattern[pattern]
+        if acl.permission_type == AclPermissionType.ALLOW:
+            key = acl.resource_type, acl.principal, acl.operation
+            del self._grants[key][acl_id]
+            if not self._grants[key]:
+                del self._grants[key]
         if acl.pattern_type == PatternType.PREFIXED:
             length = len(acl.resource_name)
             self._prefix_lengths[length] -= 1
@@ -245,6 +268,7 @@ def _select_acls(by_principal: dict[str, dict[bytes, Acl]], principal: str, host
             yield from (acl for acl in by_principal[name].values() if acl.host in (host, WILDCARD))
 
 
+@lru_cache(maxsize=1024)
 def _to_java_address(host: str) -> str:
     """Format an address as Java does, because Kafka compares hosts as strings: "::1" is "0:0:0:0:0:0:0:1"."""
     if ":" not in host:

@@ -291,7 +291,9 @@ class Broker:
     async def _start_controller(self) -> None:
         runtime, storage = self._runtime, self._storage
         if (authorizer := runtime.authorizer) is not None:
-            runtime.controller.subscribe(lambda delta, image: authorizer.update(image.access.acls))
+            runtime.controller.subscribe(
+                lambda delta, image: authorizer.update(image.access.acls, delta.changed_acl_ids)
+            )
         runtime.controller.subscribe(storage.partitions.on_metadata_update, storage.create_new_logs)
         runtime.controller.subscribe(self._config_publisher.on_metadata_update)
         runtime.controller.subscribe(self._network.quotas.on_metadata_update)

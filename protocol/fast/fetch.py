@@ -66,6 +66,7 @@ class FetchParams:
 
     __slots__ = (
         "forgotten",
+        "is_from_follower",
         "isolation_level",
         "max_bytes",
         "max_wait_ms",
@@ -77,8 +78,7 @@ class FetchParams:
     )
 
     def __init__(self, reader: Reader, version: int) -> None:
-        if version < FIRST_VERSION_WITHOUT_REPLICA_ID:
-            reader.int32()
+        self.is_from_follower = version < FIRST_VERSION_WITHOUT_REPLICA_ID and reader.int32() >= 0
         self.max_wait_ms = reader.int32()
         self.min_bytes = reader.int32()
         self.max_bytes = reader.int32()
@@ -187,7 +187,9 @@ def decode_fetch_request(
     if version >= FIRST_VERSION_WITH_RACK_ID:
         reader.string()
     if reader.skip_tags() or has_tags:
-        decode(FetchRequest, version, frame, position, max_elements)  # validates the tags, which only replicas need
+        message = decode(FetchRequest, version, frame, position, max_elements)  # only replicas send tags
+        if version >= FIRST_VERSION_WITHOUT_REPLICA_ID:
+            request.is_from_follower = message.replica_state.replica_id >= 0
     return request
 
 

@@ -10,6 +10,8 @@
 - The first partition with data returns at least one batch regardless of size limits, so that a consumer cannot get
   stuck on a large batch (KIP-74).
 - If the response would exceed the client's quota, it is replaced by an empty response with a throttle time (KIP-219).
+- A consumer needs READ on each topic, and a request with a replica id needs CLUSTER_ACTION instead. A session remembers
+  the allowed partitions until the ACLs change. Unlike in Kafka, a change also applies to a fetch that is delayed.
 
 A fetch that finds less than min_bytes waits in the purgatory until one of its partitions changes or max_wait_ms
 expires.
@@ -42,6 +44,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_READ
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import (
@@ -49,6 +52,7 @@ from odradek.protocol.fast.fetch import (
     FetchResult,
     PartitionParams,
     PartitionResult,
+    TopicKey,
     collect_fetch_error_codes,
     decode_fetch_request,
     encode_fetch_response,
@@ -121,7 +125,7 @@ class FetchApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
-        return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec),)
+        return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec, permissions=(TOPIC_READ, CLUSTER_ACTION)),)
 
     def fetch(
         self, request: FetchParams, context: RequestContext
@@ -129,7 +133,7 @@ class FetchApi:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
         if len(request.partitions) > PARTITIONS_PER_STEP and request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             return self._fetch_in_steps(request, context)
-        session = self.sessions.resolve(request)
+        session = self.sessions.resolve(request, _get_session_owner(request, context))
         if not isinstance(session, FetchSession):
             return FetchResult([], error_code=session.value)
         return DelayedFetch(self, request, context, session).start()
@@ -139,13 +143,20 @@ class FetchApi:
         context.continues_after_disconnect = True  # a client that has only half-closed gets its response
         partitions = request.partitions
         request.partitions, request.forgotten = [], []
-        session = self.sessions.resolve(request)
+        session = self.sessions.resolve(request, _get_session_owner(request, context))
         assert isinstance(session, FetchSession)
         for start in range(0, len(partitions), PARTITIONS_PER_STEP):
             request.partitions = partitions[start : start + PARTITIONS_PER_STEP]
             session.update(request)
             await asyncio.sleep(0)
         return DelayedFetch(self, request, context, session).start()
+
+
+def _get_session_owner(request: FetchParams, context: RequestContext) -> object:
+    """Identify a client by everything on which the authorization decisions in its session depend."""
+    if context.authorizer is None:
+        return context.principal
+    return context.principal, context.client_host, request.is_from_follower
 
 
 class DelayedFetch(DelayedOperation):
@@ -176,6 +187,7 @@ class DelayedFetch(DelayedOperation):
         self._reader = _FetchReader(api, request, context)
         self._reserved_count = api.sessions.reserve_wait(session) if request.max_wait_ms > 0 else 0
         self._may_wait = self._reserved_count > 0 and not api.is_stopping
+        self._apply_acl_changes()
         self._unread = _in_reverse_order(session.active)  # the rest of the current pass
         self._stale: set[Any] = set()  # the partitions of the next pass
 
@@ -209,6 +221,8 @@ class DelayedFetch(DelayedOperation):
             quotas.resume_timer()
         self._stale.update(changed)
         self._stale.discard(None)
+        if self._session.fetch is self and self._apply_acl_changes():
+            self._stale.update(self._session.active)
         if not self._unread:
             self._unread = _in_reverse_order(self._stale)
             self._stale.clear()
@@ -233,6 +247,15 @@ class DelayedFetch(DelayedOperation):
         if self._session.fetch is self:
             self._session.fetch = None
             self._session.close_if_unused()
+
+    def _apply_acl_changes(self) -> bool:
+        """Discard the authorization decisions and return True if the ACLs have changed. Must precede any read."""
+        authorizer = self._context.authorizer
+        if authorizer is None or authorizer.epoch == self._session.acl_epoch:
+            return False
+        self._session.reset_authorization(authorizer.epoch)
+        self._reader.checked_topic = None
+        return True
 
     def _advance(self) -> FetchResult | None:
         """Read the next partitions of the current pass, and return the response if it is ready."""
@@ -306,6 +329,8 @@ class _FetchReader:
         "_bytes_read",
         "_context",
         "_has_busy_read",
+        "_is_checked_topic_allowed",
+        "_is_from_follower",
         "_is_read_committed",
         "_max_bytes",
         "_min_bytes",
@@ -314,6 +339,7 @@ class _FetchReader:
         "_size_limited",
         "_topic_id",
         "_topic_name",
+        "checked_topic",
         "leader_ids",
         "may_await_disk",
         "scheduled",
@@ -328,6 +354,9 @@ class _FetchReader:
         self._api = api
         self._context = context
         self._is_read_committed = request.isolation_level == READ_COMMITTED
+        self._is_from_follower = request.is_from_follower
+        self.checked_topic: TopicKey | None = None  # the last topic that was authorized, and the decision
+        self._is_checked_topic_allowed = False
         self._max_bytes = max_bytes
         self._min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
         self._has_busy_read = False
@@ -364,6 +393,9 @@ class _FetchReader:
         result = self._results[cached] = PartitionResult(params.topic, params.index)
         try:
             if partition is None:
+                if self._context.authorizer is not None and not cached.is_authorized and not self._authorize(cached):
+                    self._deny(result)
+                    return
                 partition = self._get_partition(params)
             self._read_log(partition, cached, result)
             cached.watch(partition)
@@ -377,6 +409,31 @@ class _FetchReader:
             else:
                 self._results[cached] = self._handle_error(params, partition, failure)
 
+    def _authorize(self, cached: CachedPartition) -> bool:
+        """Return whether the client may read a partition, or raise UnknownTopicId."""
+        topic = cached.params.topic
+        if topic is not self.checked_topic:
+            if self._is_from_follower:
+                self._is_checked_topic_allowed = self._context.is_authorized(CLUSTER_ACTION)
+            else:
+                name = topic if isinstance(topic, str) else self._get_topic_name(topic)
+                self._is_checked_topic_allowed = self._context.is_authorized(TOPIC_READ, name)
+            self.checked_topic = topic
+        cached.is_authorized = self._is_checked_topic_allowed
+        return cached.is_authorized
+
+    def _deny(self, result: PartitionResult) -> None:
+        self._min_bytes = 0
+        result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
+        result.aborted_transactions = []
+        result.pre_encode(self._context.api_version)
+
+    def _get_topic_name(self, topic_id: bytes) -> str:
+        topic_image = self._api.image().topics_by_id.get(topic_id)
+        if topic_image is None:
+            raise UnknownTopicId
+        return topic_image.name
+
     def _get_partition(self, params: PartitionParams) -> Partition:
         partitions, topic = self._api.partitions, params.topic
         if isinstance(topic, str):
@@ -385,10 +442,7 @@ class _FetchReader:
             partition = partitions.find((self._topic_name, params.index))
             if partition is not None and partition.topic_id == topic:
                 return partition
-        topic_image = self._api.image().topics_by_id.get(topic)
-        if topic_image is None:
-            raise UnknownTopicId
-        self._topic_id, self._topic_name = topic, topic_image.name
+        self._topic_id, self._topic_name = topic, self._get_topic_name(topic)
         partition = partitions.get(self._topic_name, params.index)
         if partition.topic_id != topic:
             raise InconsistentTopicIdRequested

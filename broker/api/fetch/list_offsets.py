@@ -30,6 +30,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
+from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DESCRIBE
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -45,6 +46,7 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse,
     OffsetForLeaderPartition,
+    OffsetForLeaderTopic,
     OffsetForLeaderTopicResult,
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
@@ -105,8 +107,14 @@ class ListOffsetsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.LIST_OFFSETS, 1, 11, self.list_offsets),
-            Route(ApiKey.OFFSET_FOR_LEADER_EPOCH, 2, 4, self.offset_for_leader_epoch),
+            Route(ApiKey.LIST_OFFSETS, 1, 11, self.list_offsets, permissions=(TOPIC_DESCRIBE,)),
+            Route(
+                ApiKey.OFFSET_FOR_LEADER_EPOCH,
+                2,
+                4,
+                self.offset_for_leader_epoch,
+                permissions=(TOPIC_DESCRIBE, CLUSTER_ACTION),
+            ),
         )
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
@@ -119,11 +127,14 @@ class ListOffsetsApi:
         topics, time_slice = [], TimeSlice()
         async for topic in sliced(request.topics, time_slice):
             partition_responses = []
+            is_authorized = context.is_authorized(TOPIC_DESCRIBE, topic.name)
             async for entry in sliced(topic.partitions, time_slice):
                 partition_response = ListOffsetsPartitionResponse(
                     partition_index=entry.partition_index, timestamp=-1, offset=-1, leader_epoch=-1
                 )
-                if occurrences[topic.name, entry.partition_index] > 1:
+                if not is_authorized:
+                    partition_response.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                elif occurrences[topic.name, entry.partition_index] > 1:
                     partition_response.error_code = ErrorCode.INVALID_REQUEST
                 elif (
                     entry.timestamp < 0
@@ -192,17 +203,19 @@ class ListOffsetsApi:
         self, request: OffsetForLeaderEpochRequest, context: RequestContext
     ) -> OffsetForLeaderEpochResponse:
         """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
-        return OffsetForLeaderEpochResponse(
-            topics=lazy_map(
-                lambda topic: OffsetForLeaderTopicResult(
-                    topic=topic.topic,
-                    partitions=lazy_map(
-                        lambda requested: self._get_epoch_end_offset(topic.topic, requested, context), topic.partitions
-                    ),
-                ),
-                request.topics,
-            )
-        )
+        is_broker = context.is_authorized(CLUSTER_ACTION, audit=False)
+
+        def describe(topic: OffsetForLeaderTopic) -> OffsetForLeaderTopicResult:
+            if is_broker or context.is_authorized(TOPIC_DESCRIBE, topic.topic):
+                partitions = lazy_map(lambda p: self._get_epoch_end_offset(topic.topic, p, context), topic.partitions)
+            else:
+                code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                partitions = lazy_map(
+                    lambda p: EpochEndOffset(partition=p.partition, error_code=code), topic.partitions
+                )
+            return OffsetForLeaderTopicResult(topic=topic.topic, partitions=partitions)
+
+        return OffsetForLeaderEpochResponse(topics=lazy_map(describe, request.topics))
 
     def _get_epoch_end_offset(
         self, topic: str, requested: OffsetForLeaderPartition, context: RequestContext

@@ -1,7 +1,7 @@
 """Incremental fetch sessions (KIP-227), which let requests and responses omit unchanged partitions.
 
 Sessions are held in memory and are independent of connections. After a restart, clients get FETCH_SESSION_ID_NOT_FOUND
-and send a full fetch.
+and send a full fetch. A session belongs to the client that created it; for other clients it does not exist.
 
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
 been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless. The same
@@ -39,7 +39,17 @@ MAX_UNKNOWN_PARTITIONS: Final = 1_000
 class CachedPartition:
     """A partition's fetch parameters and the state last returned to the client."""
 
-    __slots__ = ("_session", "high_watermark", "is_active", "log_start_offset", "order", "params", "stats", "watched")
+    __slots__ = (
+        "_session",
+        "high_watermark",
+        "is_active",
+        "is_authorized",
+        "log_start_offset",
+        "order",
+        "params",
+        "stats",
+        "watched",
+    )
 
     def __init__(self, session: FetchSession, params: PartitionParams) -> None:
         self._session = session
@@ -48,6 +58,7 @@ class CachedPartition:
         self.high_watermark = -1  # also -1 after an error, so that the first result without one is reported
         self.log_start_offset = -1
         self.is_active = True
+        self.is_authorized = False  # whether the ACLs of the session's `acl_epoch` are known to allow reading
         self.watched: Partition | None = None  # set from a read until the next change; always set while idle
         self.stats: TopicStats | None = None  # of the partition that was last read
 
@@ -88,6 +99,7 @@ class FetchSession:
     __slots__ = (
         "_idle_counts",
         "_last_order",
+        "acl_epoch",
         "active",
         "epoch",
         "fetch",
@@ -95,13 +107,16 @@ class FetchSession:
         "id",
         "is_cached",
         "last_used_ms",
+        "owner",
         "size",
         "topics",
         "uses_topic_ids",
     )
 
-    def __init__(self, uses_topic_ids: bool) -> None:
+    def __init__(self, uses_topic_ids: bool, owner: object) -> None:
         self.id = NO_SESSION_ID
+        self.owner = owner
+        self.acl_epoch = -1  # the authorizer's epoch at the last read, or -1 before the first
         self.epoch = 1  # expected in the next request
         self.uses_topic_ids = uses_topic_ids
         self.is_cached = False
@@ -159,6 +174,16 @@ class FetchSession:
             self._idle_counts[stats] -= 1
             if not self._idle_counts[stats]:
                 del self._idle_counts[stats]
+
+    def reset_authorization(self, acl_epoch: int) -> None:
+        """Make the next pass authorize and read every partition, because the ACLs have changed."""
+        if self.acl_epoch >= 0:
+            for partitions in self.topics.values():
+                for cached in partitions.values():
+                    cached.is_authorized = False
+                    self.activate(cached)
+                    cached.unwatch()
+        self.acl_epoch = acl_epoch
 
     def record_response(self, results: dict[CachedPartition, PartitionResult]) -> None:
         """Remember what the client is being sent, and make the partitions idle on which it has caught up."""
@@ -236,20 +261,23 @@ class FetchSessionCache:
         """Total number of cached partitions across all sessions."""
         return self._limit.used
 
-    def resolve(self, request: FetchParams) -> FetchSession | ErrorCode:
+    def resolve(self, request: FetchParams, owner: object) -> FetchSession | ErrorCode:
         """Apply a request to its session.
 
         Args:
             request: An incremental request, or a full one, which closes the session that it names.
+            owner: Identifies the client. It can neither use nor close a session that has another owner.
 
         Returns:
             The updated session, a new uncached one for a full request, or the response's top-level error.
         """
         session = self._sessions.get(request.session_id)
+        if session is not None and session.owner != owner:
+            session = None
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             if session is not None:
                 self._remove(session)
-            session = FetchSession(request.uses_topic_ids)
+            session = FetchSession(request.uses_topic_ids, owner)
             session.update(request)
             return session
         if session is None:

@@ -18,6 +18,7 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroup, Classic
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import CLUSTER_DESCRIBE, GROUP_DELETE, GROUP_DESCRIBE, ResourceType
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -31,9 +32,6 @@ from odradek.protocol.messages.describe_groups import (
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 
 FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND = 6
-
-GROUP_AUTHORIZED_OPERATIONS = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11
-"""Bit mask of READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS. All group operations are authorized."""
 
 
 class GroupAdminApi:
@@ -49,13 +47,21 @@ class GroupAdminApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups, is_listing=True),
-            Route(ApiKey.LIST_GROUPS, 0, 5, self.list_groups, is_listing=True),
-            Route(ApiKey.DELETE_GROUPS, 0, 2, self.delete_groups),
+            Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups, permissions=(GROUP_DESCRIBE,), is_listing=True),
+            Route(
+                ApiKey.LIST_GROUPS,
+                0,
+                5,
+                self.list_groups,
+                permissions=(GROUP_DESCRIBE, CLUSTER_DESCRIBE),
+                is_listing=True,
+            ),
+            Route(ApiKey.DELETE_GROUPS, 0, 2, self.delete_groups, permissions=(GROUP_DELETE,)),
         )
 
     async def list_groups(self, request: ListGroupsRequest, context: RequestContext) -> ListGroupsResponse:
-        """List every group that passes the filters."""
+        """List every group that passes the filters and that the client may describe."""
+        may_list_all = context.is_authorized(CLUSTER_DESCRIBE, audit=False)
         states = {state.strip().lower() async for state in sliced(request.states_filter)}
         types = {name.strip().lower() async for name in sliced(request.types_filter)}
         try:
@@ -67,7 +73,9 @@ class GroupAdminApi:
                     group_type=group.group_type,
                 )
                 async for group in sliced(self._coordinator.groups())
-                if (not states or group.state.value.lower() in states) and (not types or group.group_type in types)
+                if (not states or group.state.value.lower() in states)
+                and (not types or group.group_type in types)
+                and (may_list_all or context.is_authorized(GROUP_DESCRIBE, group.group_id, audit=False))
             ]
         except CoordinatorError as exc:
             return ListGroupsResponse(error_code=lookup_error_code(exc))
@@ -77,9 +85,11 @@ class GroupAdminApi:
         """Describe groups and their members, in request order."""
 
         def describe(group_id: str) -> DescribedGroup:
+            if not context.is_authorized(GROUP_DESCRIBE, group_id):
+                return DescribedGroup(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED, group_id=group_id)
             description = self._describe(group_id, context.api_version)
             if request.include_authorized_operations and description.error_code == ErrorCode.NONE:
-                description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
+                description.authorized_operations = context.authorized_operations(ResourceType.GROUP, group_id)
             return description
 
         return DescribeGroupsResponse(groups=lazy_map(describe, request.groups))
@@ -105,7 +115,13 @@ class GroupAdminApi:
     async def delete_groups(self, request: DeleteGroupsRequest, context: RequestContext) -> DeleteGroupsResponse:
         """Delete groups that have no members."""
         context.continues_after_disconnect = True
-        codes = await self._coordinator.delete_groups(request.groups_names)
+        names = request.groups_names
+        denied: dict[str, ErrorCode] = {}
+        if context.authorizer is not None:
+            code = ErrorCode.GROUP_AUTHORIZATION_FAILED
+            denied = {name: code async for name in sliced(names) if not context.is_authorized(GROUP_DELETE, name)}
+        codes = await self._coordinator.delete_groups([name for name in names if name not in denied])
+        codes.update(denied)
         return DeleteGroupsResponse(
             results=lazy_map(
                 lambda group_id: DeletableGroupResult(group_id=group_id, error_code=codes[group_id]), codes

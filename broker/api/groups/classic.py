@@ -26,6 +26,7 @@ from odradek.broker.coordinator.group.classic.requests import (
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect
+from odradek.broker.security.acl import GROUP_READ, TOPIC_DESCRIBE
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -58,14 +59,16 @@ class ClassicGroupApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.JOIN_GROUP, 0, 9, self.join_group),
-            Route(ApiKey.SYNC_GROUP, 0, 5, self.sync_group),
-            Route(ApiKey.HEARTBEAT, 0, 4, self.heartbeat),
-            Route(ApiKey.LEAVE_GROUP, 0, 5, self.leave_group),
+            Route(ApiKey.JOIN_GROUP, 0, 9, self.join_group, permissions=(GROUP_READ,)),
+            Route(ApiKey.SYNC_GROUP, 0, 5, self.sync_group, permissions=(GROUP_READ,)),
+            Route(ApiKey.HEARTBEAT, 0, 4, self.heartbeat, permissions=(GROUP_READ,)),
+            Route(ApiKey.LEAVE_GROUP, 0, 5, self.leave_group, permissions=(GROUP_READ,)),
         )
 
     async def join_group(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
         """Add a member to its group's next generation."""
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return _build_join_response(JoinResult(ErrorCode.GROUP_AUTHORIZATION_FAILED, ""), context.api_version)
         if len(request.protocols) > MAX_PROTOCOLS:
             return _build_join_response(
                 JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, request.member_id), context.api_version
@@ -83,6 +86,8 @@ class ClassicGroupApi:
             request.protocol_name,
         ):
             return SyncGroupResponse(error_code=ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return SyncGroupResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         sync_request = SyncRequest(
             group_id=request.group_id,
             generation_id=request.generation_id,
@@ -106,6 +111,8 @@ class ClassicGroupApi:
 
     async def heartbeat(self, request: HeartbeatRequest, context: RequestContext) -> HeartbeatResponse:
         """Renew a member's session."""
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return HeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         try:
             code = await self._coordinator.heartbeat(
                 request.group_id, request.member_id, request.group_instance_id, request.generation_id
@@ -116,6 +123,8 @@ class ClassicGroupApi:
 
     async def leave_group(self, request: LeaveGroupRequest, context: RequestContext) -> LeaveGroupResponse:
         """Remove one or more members from a group."""
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return LeaveGroupResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         is_batched = context.api_version >= FIRST_BATCHED_LEAVE_VERSION
         if is_batched:
             leaving_members = await collect(
@@ -156,6 +165,7 @@ def _to_join_request(request: JoinGroupRequest, context: RequestContext) -> Join
         reason=request.reason or "not provided",
         requires_known_member_id=version >= FIRST_JOIN_VERSION_WITH_MEMBER_ID_REQUIRED,
         supports_skipping_assignment=version >= FIRST_JOIN_VERSION_WITH_SKIP_ASSIGNMENT,
+        may_describe_topic=context.get_filter(TOPIC_DESCRIBE),
     )
 
 

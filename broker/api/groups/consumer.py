@@ -8,16 +8,18 @@ Both APIs return UNSUPPORTED_VERSION while the `group.version` feature is 0. Con
 `group.coordinator.rebalance.protocols` does not include `consumer`. Unlike in Kafka, a joining member creates the
 offsets topic if it is missing.
 
+A member needs DESCRIBE on every topic that it names, and a regular expression matches only such topics. Describing a
+group fails if a topic in its assignments is one that the client may not describe.
+
 See Kafka's KafkaApis and GroupCoordinatorService.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from odradek.broker.api.errors import lookup_error_code
-from odradek.broker.api.groups.admin import GROUP_AUTHORIZED_OPERATIONS
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import (
@@ -31,7 +33,8 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.features import GROUP_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
@@ -79,8 +82,21 @@ class ConsumerGroupApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.CONSUMER_GROUP_HEARTBEAT, 0, 1, self.consumer_group_heartbeat),
-            Route(ApiKey.CONSUMER_GROUP_DESCRIBE, 0, 1, self.consumer_group_describe, is_listing=True),
+            Route(
+                ApiKey.CONSUMER_GROUP_HEARTBEAT,
+                0,
+                1,
+                self.consumer_group_heartbeat,
+                permissions=(GROUP_READ, TOPIC_DESCRIBE),
+            ),
+            Route(
+                ApiKey.CONSUMER_GROUP_DESCRIBE,
+                0,
+                1,
+                self.consumer_group_describe,
+                permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE),
+                is_listing=True,
+            ),
         )
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
@@ -92,6 +108,10 @@ class ConsumerGroupApi:
         if not self._is_protocol_enabled or not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
+        if request.subscribed_topic_names and not await _may_describe_topics(request.subscribed_topic_names, context):
+            return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         heartbeat_request = await _to_heartbeat_request(request, context)
         try:
             validate_heartbeat(
@@ -127,19 +147,29 @@ class ConsumerGroupApi:
         self, request: ConsumerGroupDescribeRequest, context: RequestContext
     ) -> ConsumerGroupDescribeResponse:
         """Describe groups and their members, in request order."""
-
-        def describe(group_id: str) -> DescribedGroup:
-            description = self._describe(group_id)
-            if request.include_authorized_operations and description.error_code == ErrorCode.NONE:
-                description.authorized_operations = GROUP_AUTHORIZED_OPERATIONS
-            return description
-
+        describe = partial(self._describe_if_authorized, request, context)
+        if context.authorizer is not None:  # checking a group's topics may take several time slices
+            descriptions = {
+                group_id: await _hide_unless_topics_are_visible(describe(group_id), context)
+                async for group_id in sliced(dict.fromkeys(request.group_ids))
+            }
+            return ConsumerGroupDescribeResponse(groups=lazy_map(descriptions.__getitem__, request.group_ids))
         return ConsumerGroupDescribeResponse(groups=lazy_map(describe, request.group_ids))
 
-    def _describe(self, group_id: str) -> DescribedGroup:
+    def _describe_if_authorized(
+        self, request: ConsumerGroupDescribeRequest, context: RequestContext, group_id: str
+    ) -> DescribedGroup:
         if not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
+        if not context.is_authorized(GROUP_DESCRIBE, group_id):
+            return DescribedGroup(group_id=group_id, error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
+        description = self._describe(group_id)
+        if request.include_authorized_operations and description.error_code == ErrorCode.NONE:
+            description.authorized_operations = context.authorized_operations(ResourceType.GROUP, group_id)
+        return description
+
+    def _describe(self, group_id: str) -> DescribedGroup:
         if not group_id:
             code = ErrorCode.INVALID_GROUP_ID
             return DescribedGroup(group_id=group_id, error_code=code, error_message="GroupId can't be empty.")
@@ -189,6 +219,26 @@ class ConsumerGroupApi:
         )
 
 
+async def _may_describe_topics(names: Iterable[str], context: RequestContext) -> bool:
+    return context.authorizer is None or all(await collect(context.is_authorized(TOPIC_DESCRIBE, n) for n in names))
+
+
+async def _hide_unless_topics_are_visible(group: DescribedGroup, context: RequestContext) -> DescribedGroup:
+    names = {
+        topic.topic_name
+        async for member in sliced(group.members)
+        for assignment in (member.assignment, member.target_assignment)
+        for topic in assignment.topic_partitions
+    }
+    if await _may_describe_topics(names, context):
+        return group
+    return DescribedGroup(
+        group_id=group.group_id,
+        error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+        error_message="No permission to describe a topic that is assigned to the group.",
+    )
+
+
 async def _to_heartbeat_request(
     request: ConsumerGroupHeartbeatRequest, context: RequestContext
 ) -> ConsumerHeartbeatRequest:
@@ -207,6 +257,7 @@ async def _to_heartbeat_request(
         owned_partitions=await _to_owned_partitions(request.topic_partitions),
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
+        may_describe_topic=context.get_filter(TOPIC_DESCRIBE),
     )
 
 

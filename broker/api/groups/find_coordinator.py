@@ -13,7 +13,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from odradek.broker.api.errors import AUTHORIZATION_ERRORS
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import CLUSTER_ACTION, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -23,6 +26,10 @@ FIRST_BATCHED_VERSION = 4
 
 GROUP_KEY_TYPE = 0
 TRANSACTION_KEY_TYPE = 1
+SHARE_KEY_TYPE = 2
+FIRST_VERSION_WITH_SHARE_KEYS = 6
+
+_PERMISSIONS = {GROUP_KEY_TYPE: GROUP_DESCRIBE, TRANSACTION_KEY_TYPE: TRANSACTIONAL_ID_DESCRIBE}
 
 
 class CoordinatorLookup(Protocol):
@@ -50,24 +57,39 @@ class FindCoordinatorApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.FIND_COORDINATOR, 0, 6, self.find_coordinator),)
+        return (
+            Route(
+                ApiKey.FIND_COORDINATOR,
+                0,
+                6,
+                self.find_coordinator,
+                permissions=(*_PERMISSIONS.values(), CLUSTER_ACTION),
+            ),
+        )
 
     async def find_coordinator(
         self, request: FindCoordinatorRequest, context: RequestContext
     ) -> FindCoordinatorResponse:
         """Return the coordinator for each key."""
-        error = await self._ensure_coordinator_available(request.key_type)
+        is_batched = context.api_version >= FIRST_BATCHED_VERSION
+        keys = request.coordinator_keys if is_batched else [request.key]
+        denials = await _find_denied_keys(keys, request.key_type, context)
+        error = ErrorCode.NONE
+        if any(key not in denials for key in keys):  # a client without permission must not create the internal topic
+            error = await self._ensure_coordinator_available(request.key_type)
         message = error.text
         if error is ErrorCode.INVALID_REQUEST:
             supported_types = f"{GROUP_KEY_TYPE} (a group) and {TRANSACTION_KEY_TYPE} (a transactional id)"
             message = f"Key type {request.key_type} is not supported. Supported types are {supported_types}."
-        if context.api_version >= FIRST_BATCHED_VERSION:
-            coordinators = lazy_map(
-                lambda key: self._describe_coordinator(key, request.key_type, error, message, context),
-                request.coordinator_keys,
-            )
-            return FindCoordinatorResponse(coordinators=coordinators)
-        coordinator = self._describe_coordinator(request.key, request.key_type, error, message, context)
+
+        def describe(key: str) -> Coordinator:
+            if key in denials:
+                return self._describe_coordinator(key, request.key_type, denials[key], denials[key].text, context)
+            return self._describe_coordinator(key, request.key_type, error, message, context)
+
+        if is_batched:
+            return FindCoordinatorResponse(coordinators=lazy_map(describe, keys))
+        coordinator = describe(request.key)
         return FindCoordinatorResponse(
             error_code=coordinator.error_code,
             error_message=coordinator.error_message,
@@ -98,3 +120,15 @@ class FindCoordinatorApi:
             port=listener.advertised_port,
             error_message=None,
         )
+
+
+async def _find_denied_keys(keys: list[str], key_type: int, context: RequestContext) -> dict[str, ErrorCode]:
+    if key_type == SHARE_KEY_TYPE and context.api_version >= FIRST_VERSION_WITH_SHARE_KEYS:
+        return dict.fromkeys(
+            () if context.is_authorized(CLUSTER_ACTION) else keys, ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+        )
+    permission = _PERMISSIONS.get(key_type)
+    if permission is None or context.authorizer is None:
+        return {}
+    code = AUTHORIZATION_ERRORS[permission.resource_type]
+    return {key: code async for key in sliced(keys) if not context.is_authorized(permission, key)}

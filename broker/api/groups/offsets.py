@@ -33,7 +33,7 @@ See KIP-496, KIP-709, KIP-848 and Kafka's KafkaApis and OffsetMetadataManager.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from odradek.broker.api.errors import lookup_error_code
@@ -50,6 +50,14 @@ from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.security.acl import (
+    GROUP_DELETE,
+    GROUP_DESCRIBE,
+    GROUP_READ,
+    TOPIC_DESCRIBE,
+    TOPIC_READ,
+    TRANSACTIONAL_ID_WRITE,
+)
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
@@ -109,7 +117,7 @@ FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION = 5
 class _GroupFetchResult(NamedTuple):
     """One group's OffsetFetch result.
 
-    If `error` is set, `topics` is empty. Otherwise, each topic is paired with NONE or UNKNOWN_TOPIC_ID.
+    If `error` is set, `topics` is empty. Otherwise, each topic is paired with its own error code.
     """
 
     error: ErrorCode
@@ -139,8 +147,8 @@ class GroupOffsetsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit),
-            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch),
+            Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit, permissions=(GROUP_READ, TOPIC_READ)),
+            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch, permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE)),
         )
 
     # -- commit -----------------------------------------------------------------------------------------------------
@@ -151,9 +159,10 @@ class GroupOffsetsApi:
         # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[OffsetCommitResponsePartition] = []
         topics, time_slice = [], TimeSlice()
+        denial = None if context.is_authorized(GROUP_READ, request.group_id) else ErrorCode.GROUP_AUTHORIZATION_FAILED
         for topic in request.topics:
             topics.append(
-                await self._prepare_topic_commit(topic, context.api_version, entries, pending_responses, time_slice)
+                await self._prepare_topic_commit(topic, context, denial, entries, pending_responses, time_slice)
             )
             if time_slice.step():
                 await asyncio.sleep(0)
@@ -167,21 +176,27 @@ class GroupOffsetsApi:
     async def _prepare_topic_commit(
         self,
         requested: OffsetCommitRequestTopic,
-        version: int,
+        context: RequestContext,
+        denial: ErrorCode | None,
         entries: list[OffsetCommitEntry],
         pending_responses: list[OffsetCommitResponsePartition],
         time_slice: TimeSlice,
     ) -> OffsetCommitResponseTopic:
-        """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
+        """Build a topic's response, and append each accepted partition to `entries` and `pending_responses`.
+
+        If the whole request was denied, `denial` is the error of every partition.
+        """
         image = self._image()
-        uses_topic_ids = version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
+        uses_topic_ids = context.api_version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
         topic = (
             image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(requested.name)
         )
-        not_found_code = (
-            ErrorCode.UNKNOWN_TOPIC_ID if uses_topic_ids and topic is None else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        )
-        partition_count = 0 if topic is None else len(topic.partitions)
+        error = denial
+        if error is None and uses_topic_ids and topic is None:
+            error = ErrorCode.UNKNOWN_TOPIC_ID
+        elif error is None and not context.is_authorized(TOPIC_READ, requested.name if topic is None else topic.name):
+            error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        partition_count = 0 if topic is None or error is not None else len(topic.partitions)
         partition_responses: list[OffsetCommitResponsePartition] = []
         for partition in requested.partitions:
             if time_slice.step():
@@ -190,7 +205,7 @@ class GroupOffsetsApi:
             partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
             partition_responses.append(partition_response)
             if topic is None or not 0 <= partition_index < partition_count:
-                partition_response.error_code = not_found_code
+                partition_response.error_code = error or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 continue
             pending_responses.append(partition_response)
             entries.append(_to_offset_entry(topic, partition))
@@ -225,9 +240,7 @@ class GroupOffsetsApi:
         """Return the committed offsets of the requested groups."""
         version = context.api_version
         if version < FIRST_BATCHED_FETCH_VERSION:
-            fetched = await self._fetch_by_topic_name(
-                _Requester(request.group_id), request.topics, request.require_stable
-            )
+            fetched = await self._fetch(_Requester(request.group_id), request.topics, request.require_stable, context)
             return _build_single_group_response(request, fetched, version)
         groups = []
         groups_with_all_topics_fetched: set[str] = set()
@@ -238,17 +251,14 @@ class GroupOffsetsApi:
                 if group.group_id in groups_with_all_topics_fetched:
                     continue
                 groups_with_all_topics_fetched.add(group.group_id)
-            groups.append(await self._fetch_group(group, request.require_stable, version))
+            groups.append(await self._fetch_group(group, request.require_stable, context))
         return OffsetFetchResponse(groups=groups)
 
     async def _fetch_group(
-        self, requested: OffsetFetchRequestGroup, require_stable: bool, version: int
+        self, requested: OffsetFetchRequestGroup, require_stable: bool, context: RequestContext
     ) -> OffsetFetchResponseGroup:
         requester = _Requester(requested.group_id, requested.member_id, requested.member_epoch)
-        if version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
-            fetched = await self._fetch_by_topic_id(requester, requested.topics, require_stable)
-        else:
-            fetched = await self._fetch_by_topic_name(requester, requested.topics, require_stable)
+        fetched = await self._fetch(requester, requested.topics, require_stable, context)
         return OffsetFetchResponseGroup(
             group_id=requested.group_id,
             error_code=fetched.error,
@@ -271,58 +281,42 @@ class GroupOffsetsApi:
             ),
         )
 
-    async def _fetch_by_topic_name(
-        self, requester: _Requester, topics: Sequence[RequestedTopic] | None, require_stable: bool
-    ) -> _GroupFetchResult:
-        queries = None
-        if topics is not None:
-            existing_topics = self._image().topics_by_name
-            queries = await collect(
-                OffsetFetchTopicQuery(t.name, _get_topic_id(existing_topics.get(t.name)), t.partition_indexes)
-                for t in topics
-            )
-        try:
-            fetched = await self._fetch(requester, queries, require_stable)
-        except CoordinatorError as exc:
-            return _GroupFetchResult(lookup_error_code(exc), [])
-        return _GroupFetchResult(ErrorCode.NONE, lazy_map(lambda topic: (topic, ErrorCode.NONE), fetched))
-
-    async def _fetch_by_topic_id(
-        self, requester: _Requester, topics: Sequence[OffsetFetchRequestTopics] | None, require_stable: bool
-    ) -> _GroupFetchResult:
-        if topics is None:
-            all_offsets = await self._fetch_by_topic_name(requester, None, require_stable)
-            return all_offsets._replace(topics=await self._resolve_topic_ids(all_offsets.topics))
-        existing_topics = self._image().topics_by_id
-        queries = await collect(
-            OffsetFetchTopicQuery(topic.name, topic.topic_id, request_topic.partition_indexes)
-            for request_topic in topics
-            if (topic := existing_topics.get(request_topic.topic_id)) is not None
-        )
-        try:
-            fetched = iter(await self._fetch(requester, queries, require_stable))
-        except CoordinatorError as exc:
-            return _GroupFetchResult(lookup_error_code(exc), [])
-        return _GroupFetchResult(
-            ErrorCode.NONE,
-            await collect(
-                (next(fetched), ErrorCode.NONE)
-                if request_topic.topic_id in existing_topics
-                else _build_unknown_topic_result(request_topic)
-                for request_topic in topics
-            ),
-        )
-
     async def _fetch(
-        self, requester: _Requester, topics: Sequence[OffsetFetchTopicQuery] | None, require_stable: bool
-    ) -> Collection[OffsetFetchTopicResult]:
-        return await self._coordinator.fetch_offsets(
-            requester.group_id,
-            topics,
-            require_stable=require_stable,
-            member_id=requester.member_id,
-            member_epoch=requester.member_epoch,
-        )
+        self,
+        requester: _Requester,
+        topics: Sequence[RequestedTopic] | None,
+        require_stable: bool,
+        context: RequestContext,
+    ) -> _GroupFetchResult:
+        if not context.is_authorized(GROUP_DESCRIBE, requester.group_id):
+            return _GroupFetchResult(ErrorCode.GROUP_AUTHORIZATION_FAILED, [])
+        image = self._image()
+        queries = await collect(_to_topic_query(topic, image, context) for topic in topics or ())
+        try:
+            fetched = await self._coordinator.fetch_offsets(
+                requester.group_id,
+                None if topics is None else [query for query, error in queries if error is ErrorCode.NONE],
+                require_stable=require_stable,
+                member_id=requester.member_id,
+                member_epoch=requester.member_epoch,
+            )
+        except CoordinatorError as exc:
+            return _GroupFetchResult(lookup_error_code(exc), [])
+        if any(error is not ErrorCode.NONE for _, error in queries):
+            remaining = iter(fetched)
+            return _GroupFetchResult(
+                ErrorCode.NONE,
+                await collect(
+                    (next(remaining) if error is ErrorCode.NONE else _build_empty_result(query), error)
+                    for query, error in queries
+                ),
+            )
+        if topics is None and (may_describe := context.get_filter(TOPIC_DESCRIBE)) is not None:
+            fetched = [topic async for topic in sliced(fetched) if may_describe(topic.topic)]
+        results = lazy_map(lambda topic: (topic, ErrorCode.NONE), fetched)
+        if topics is None and context.api_version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
+            results = await self._resolve_topic_ids(results)
+        return _GroupFetchResult(ErrorCode.NONE, results)
 
     async def _resolve_topic_ids(
         self, topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
@@ -354,13 +348,27 @@ def _to_offset_entry(
     )
 
 
-def _get_topic_id(topic: TopicImage | None) -> bytes:
-    return ZERO_UUID if topic is None else topic.topic_id
+def _to_topic_query(
+    requested: RequestedTopic, image: MetadataImage, context: RequestContext
+) -> tuple[OffsetFetchTopicQuery, ErrorCode]:
+    """Resolve and authorize a topic of an OffsetFetch request. The query may be run only if the code is NONE."""
+    if context.api_version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
+        assert isinstance(requested, OffsetFetchRequestTopics)
+        topic = image.topics_by_id.get(requested.topic_id)
+        query = OffsetFetchTopicQuery(topic.name if topic else "", requested.topic_id, requested.partition_indexes)
+        if topic is None:
+            return query, ErrorCode.UNKNOWN_TOPIC_ID
+    else:
+        topic = image.topics_by_name.get(requested.name)
+        query = OffsetFetchTopicQuery(
+            requested.name, topic.topic_id if topic else ZERO_UUID, requested.partition_indexes
+        )
+    is_authorized = context.is_authorized(TOPIC_DESCRIBE, query.topic)
+    return query, ErrorCode.NONE if is_authorized else ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
-def _build_unknown_topic_result(requested: OffsetFetchRequestTopics) -> tuple[OffsetFetchTopicResult, ErrorCode]:
-    partitions = lazy_map(OffsetFetchPartitionResult, requested.partition_indexes)
-    return OffsetFetchTopicResult(requested.name, requested.topic_id, partitions), ErrorCode.UNKNOWN_TOPIC_ID
+def _build_empty_result(query: OffsetFetchTopicQuery) -> OffsetFetchTopicResult:
+    return OffsetFetchTopicResult(query.topic, query.topic_id, lazy_map(OffsetFetchPartitionResult, query.partitions))
 
 
 def _get_partition_error(partition_result: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
@@ -424,7 +432,8 @@ class TxnOffsetCommitApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.TXN_OFFSET_COMMIT, 0, 5, self.txn_offset_commit),)
+        permissions = (TRANSACTIONAL_ID_WRITE, GROUP_READ, TOPIC_READ)
+        return (Route(ApiKey.TXN_OFFSET_COMMIT, 0, 5, self.txn_offset_commit, permissions=permissions),)
 
     async def txn_offset_commit(
         self, request: TxnOffsetCommitRequest, context: RequestContext
@@ -434,8 +443,15 @@ class TxnOffsetCommitApi:
         # One response for each item of `entries`, in the same order. The error codes are set after the commit.
         pending_responses: list[TxnOffsetCommitResponsePartition] = []
         topics, time_slice = [], TimeSlice()
+        denial = None
+        if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
+            denial = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        elif not context.is_authorized(GROUP_READ, request.group_id):
+            denial = ErrorCode.GROUP_AUTHORIZATION_FAILED
         for topic in request.topics:
-            topics.append(await self._prepare_topic_commit(topic, entries, pending_responses, time_slice))
+            topics.append(
+                await self._prepare_topic_commit(topic, context, denial, entries, pending_responses, time_slice)
+            )
             if time_slice.step():
                 await asyncio.sleep(0)
         if entries:
@@ -448,12 +464,19 @@ class TxnOffsetCommitApi:
     async def _prepare_topic_commit(
         self,
         requested: TxnOffsetCommitRequestTopic,
+        context: RequestContext,
+        denial: ErrorCode | None,
         entries: list[OffsetCommitEntry],
         pending_responses: list[TxnOffsetCommitResponsePartition],
         time_slice: TimeSlice,
     ) -> TxnOffsetCommitResponseTopic:
-        """Build a topic's response, and append each known partition to `entries` and `pending_responses`."""
-        topic = self._image().topics_by_name.get(requested.name)
+        """Build a topic's response, and append each accepted partition to `entries` and `pending_responses`.
+
+        If the whole request was denied, `denial` is the error of every partition.
+        """
+        if denial is None and not context.is_authorized(TOPIC_READ, requested.name):
+            denial = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        topic = self._image().topics_by_name.get(requested.name) if denial is None else None
         partition_responses: list[TxnOffsetCommitResponsePartition] = []
         for partition in requested.partitions:
             if time_slice.step():
@@ -461,7 +484,7 @@ class TxnOffsetCommitApi:
             partition_response = TxnOffsetCommitResponsePartition(partition_index=partition.partition_index)
             partition_responses.append(partition_response)
             if topic is None or not 0 <= partition.partition_index < len(topic.partitions):
-                partition_response.error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                partition_response.error_code = denial or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 continue
             pending_responses.append(partition_response)
             entries.append(_to_offset_entry(topic, partition))
@@ -515,14 +538,21 @@ class OffsetDeleteApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.OFFSET_DELETE, 0, 0, self.offset_delete),)
+        return (Route(ApiKey.OFFSET_DELETE, 0, 0, self.offset_delete, permissions=(GROUP_DELETE, TOPIC_READ)),)
 
     async def offset_delete(self, request: OffsetDeleteRequest, context: RequestContext) -> OffsetDeleteResponse:
         """Delete offsets of partitions that no member of the group subscribes to."""
+        if not context.is_authorized(GROUP_DELETE, request.group_id):
+            return OffsetDeleteResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         image = self._image()
         topics = [topic for topic in request.topics if topic.partitions]
+        denied = {topic.name async for topic in sliced(topics) if not context.is_authorized(TOPIC_READ, topic.name)}
         requested = await collect((topic.name, entry.partition_index) for topic in topics for entry in topic.partitions)
-        existing = [tp async for tp in sliced(requested) if image.partition(TopicPartition(*tp)) is not None]
+        existing = [
+            tp
+            async for tp in sliced(requested)
+            if tp[0] not in denied and image.partition(TopicPartition(*tp)) is not None
+        ]
         context.continues_after_disconnect = True
         try:
             codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
@@ -535,9 +565,9 @@ class OffsetDeleteApi:
                     partitions=lazy_map(
                         lambda entry: OffsetDeleteResponsePartition(
                             partition_index=entry.partition_index,
-                            error_code=codes.get(
-                                (topic.name, entry.partition_index), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-                            ),
+                            error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                            if topic.name in denied
+                            else codes.get((topic.name, entry.partition_index), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION),
                         ),
                         topic.partitions,
                     ),

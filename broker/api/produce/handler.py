@@ -8,7 +8,8 @@
 - On a topic with delivery.mode=scheduled, a batch's timestamp is the time at which consumers may see it. A batch that
   violates delivery.max.delay.ms or delivery.schedule.monotonic is rejected with INVALID_TIMESTAMP.
 - A transaction's first batch on a partition waits for verification by the transaction coordinator (KIP-890).
-- Each partition succeeds or fails independently.
+- Each partition succeeds or fails independently, except that a transactional batch without WRITE on the transactional
+  id fails the whole request.
 
 Batches are appended in request order, and a large request yields to the event loop between batches. They are validated
 on the event loop until one is too expensive for that, or until the time slice ends before a large compressed batch.
@@ -45,6 +46,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import (
@@ -170,7 +172,10 @@ class ProduceApi:
         codec = RouteCodec(
             decode_produce_request, encode_produce_response, collect_produce_error_codes, to_message_if_slow
         )
-        return (Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, reject_below_version=3, is_pipelined=True),)
+        permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
+        return (
+            Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, permissions, reject_below_version=3, is_pipelined=True),
+        )
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.
@@ -291,24 +296,39 @@ class ProduceApi:
         self, call: ProduceCall, context: RequestContext, batches: list[ProduceBatch]
     ) -> list[_Append]:
         """Return the batches that may be appended, and record an error for each of the others."""
-        if not -1 <= call.acks <= 1:
-            message = f"acks must be -1 (all), 0 or 1, but it is {call.acks}."
-            return _reject_request(call, ErrorCode.INVALID_REQUIRED_ACKS, message)
         appends: list[_Append] = []
+        has_authorizer = context.authorizer is not None
+        must_check_transactional_id = has_authorizer or call.transactional_id is None
+        checked_topic: str | None = None
+        is_topic_allowed = True
         for batch in batches:
             records, batch.records = batch.records, None  # a delayed response must not keep the frame alive
-            if call.transactional_id is None and records is not None and is_transactional(records):
-                message = "A request with transactional batches must specify a transactional id."
-                return _reject_request(call, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
+            if must_check_transactional_id and records is not None and is_transactional(records):
+                if call.transactional_id is None:
+                    message = "A request with transactional batches must specify a transactional id."
+                    return _reject_request(call, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
+                if not context.is_authorized(TRANSACTIONAL_ID_WRITE, call.transactional_id):
+                    return _reject_request(call, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None)
+                must_check_transactional_id = False
             try:
                 if batch.topic_id is not None:
                     topic = self._image().topics_by_id.get(batch.topic_id)
                     if topic is None:
                         raise UnknownTopicId
                     batch.topic_name = topic.name
+                if has_authorizer:
+                    if batch.topic_name is not checked_topic:
+                        checked_topic = batch.topic_name
+                        is_topic_allowed = context.is_authorized(TOPIC_WRITE, batch.topic_name)
+                    if not is_topic_allowed:
+                        _set_error(batch, ErrorCode.TOPIC_AUTHORIZATION_FAILED, None)
+                        continue
                 partition = self._partitions.get(batch.topic_name, batch.index)
                 is_internal = batch.topic_name in self._internal_topics
-                if is_internal and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
+                if not -1 <= call.acks <= 1:
+                    message = f"acks must be -1 (all), 0 or 1, but it is {call.acks}."
+                    _set_error(batch, ErrorCode.INVALID_REQUIRED_ACKS, message)
+                elif is_internal and context.client_id != INTERNAL_TOPICS_CLIENT_ID:
                     message = f"Clients are not allowed to write to {batch.topic_name}."
                     _set_error(batch, ErrorCode.INVALID_TOPIC_EXCEPTION, message)
                 elif records is None:
@@ -480,7 +500,7 @@ def _is_worth_offloading(append: _Append) -> bool:
     return len(append.records) >= MIN_OFFLOADED_BYTES and _is_compressed(append)
 
 
-def _reject_request(call: ProduceCall, code: ErrorCode, message: str) -> list[_Append]:
+def _reject_request(call: ProduceCall, code: ErrorCode, message: str | None) -> list[_Append]:
     """Fail every batch, and return no appends."""
     error = PartitionProduceResponse(error_code=code, error_message=message, base_offset=-1)
     for batch in call.batches:
@@ -488,7 +508,7 @@ def _reject_request(call: ProduceCall, code: ErrorCode, message: str) -> list[_A
     return []
 
 
-def _set_error(batch: ProduceBatch, code: ErrorCode, message: str) -> PartitionProduceResponse:
+def _set_error(batch: ProduceBatch, code: ErrorCode, message: str | None) -> PartitionProduceResponse:
     error = PartitionProduceResponse(index=batch.index, error_code=code, error_message=message, base_offset=-1)
     batch.error = error
     return error

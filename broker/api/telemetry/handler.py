@@ -74,9 +74,9 @@ class TelemetryApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.GET_TELEMETRY_SUBSCRIPTIONS, 0, 0, self.get_telemetry_subscriptions),
-            Route(ApiKey.PUSH_TELEMETRY, 0, 0, self.push_telemetry),
+        return (  # every client may report its own metrics (KIP-714)
+            Route(ApiKey.GET_TELEMETRY_SUBSCRIPTIONS, 0, 0, self.get_telemetry_subscriptions, permissions=()),
+            Route(ApiKey.PUSH_TELEMETRY, 0, 0, self.push_telemetry, permissions=()),
         )
 
     async def get_telemetry_subscriptions(

@@ -29,6 +29,13 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import MarkerWriter
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import (
+    CLUSTER_ACTION,
+    CLUSTER_ALTER,
+    TOPIC_DESCRIBE,
+    TOPIC_READ,
+    TRANSACTIONAL_ID_DESCRIBE,
+)
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
@@ -56,6 +63,7 @@ from odradek.protocol.messages.write_txn_markers import (
     WriteTxnMarkersResponse,
 )
 from odradek.storage.producers.state import ProducerStateEntry
+from odradek.storage.segment.names import is_valid_topic_name
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -77,16 +85,43 @@ class TransactionAdminApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.DESCRIBE_TRANSACTIONS, 0, 0, self.describe_transactions, is_listing=True),
-            Route(ApiKey.LIST_TRANSACTIONS, 0, 2, self.list_transactions, is_listing=True),
+            Route(
+                ApiKey.DESCRIBE_TRANSACTIONS,
+                0,
+                0,
+                self.describe_transactions,
+                permissions=(TRANSACTIONAL_ID_DESCRIBE, TOPIC_DESCRIBE),
+                is_listing=True,
+            ),
+            Route(
+                ApiKey.LIST_TRANSACTIONS,
+                0,
+                2,
+                self.list_transactions,
+                permissions=(TRANSACTIONAL_ID_DESCRIBE,),
+                is_listing=True,
+            ),
         )
 
     async def describe_transactions(
         self, request: DescribeTransactionsRequest, context: RequestContext
     ) -> DescribeTransactionsResponse:
-        """Describe the transaction state of each transactional id."""
-        states = lazy_map(self._describe, request.transactional_ids)
-        return DescribeTransactionsResponse(transaction_states=states)
+        """Describe the transaction state of each transactional id, without topics that the client may not describe."""
+        ids = request.transactional_ids
+        if context.authorizer is None:
+            return DescribeTransactionsResponse(transaction_states=lazy_map(self._describe, ids))
+        states = {key: await self._describe_if_authorized(key, context) async for key in sliced(dict.fromkeys(ids))}
+        return DescribeTransactionsResponse(transaction_states=lazy_map(states.__getitem__, ids))
+
+    async def _describe_if_authorized(self, transactional_id: str, context: RequestContext) -> TransactionState:
+        if not context.is_authorized(TRANSACTIONAL_ID_DESCRIBE, transactional_id):
+            code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            return TransactionState(transactional_id=transactional_id, error_code=code)
+        state = self._describe(transactional_id)
+        state.topics = [
+            t async for t in sliced(state.topics) if context.is_authorized(TOPIC_DESCRIBE, t.topic, audit=False)
+        ]
+        return state
 
     def _describe(self, transactional_id: str) -> TransactionState:
         try:
@@ -109,23 +144,28 @@ class TransactionAdminApi:
     async def list_transactions(
         self, request: ListTransactionsRequest, context: RequestContext
     ) -> ListTransactionsResponse:
-        """List transactional ids."""
+        """List the transactional ids that the client may describe."""
         transaction_filter = TransactionFilter(
             request.state_filters,
             request.producer_id_filters,
             request.duration_filter,
         )
         try:
-            states = lazy_map(
-                lambda entry: list_transactions.TransactionState(
-                    transactional_id=entry.transactional_id,
-                    producer_id=entry.transaction.producer_id,
-                    transaction_state=entry.transaction.state.label,
-                ),
-                await self._coordinator.list_transactions(transaction_filter, request.transactional_id_pattern or ""),
+            entries = await self._coordinator.list_transactions(
+                transaction_filter, request.transactional_id_pattern or ""
             )
         except CoordinatorError as exc:
             return ListTransactionsResponse(error_code=lookup_error_code(exc))
+        if (may_describe := context.get_filter(TRANSACTIONAL_ID_DESCRIBE)) is not None:
+            entries = [entry async for entry in sliced(entries) if may_describe(entry.transactional_id)]
+        states = lazy_map(
+            lambda entry: list_transactions.TransactionState(
+                transactional_id=entry.transactional_id,
+                producer_id=entry.transaction.producer_id,
+                transaction_state=entry.transaction.state.label,
+            ),
+            entries,
+        )
         return ListTransactionsResponse(
             unknown_state_filters=transaction_filter.unknown_states(), transaction_states=states
         )
@@ -146,8 +186,15 @@ class PartitionTransactionsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self.write_txn_markers, is_quota_exempt=True),
-            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers, is_listing=True),
+            Route(
+                ApiKey.WRITE_TXN_MARKERS,
+                1,
+                2,
+                self.write_txn_markers,
+                permissions=(CLUSTER_ALTER, CLUSTER_ACTION),
+                is_quota_exempt=True,
+            ),
+            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers, permissions=(TOPIC_READ,), is_listing=True),
         )
 
     # --- producers ---
@@ -159,18 +206,19 @@ class PartitionTransactionsApi:
         requested: dict[str, dict[int, None]] = {}
         async for topic in sliced(request.topics):
             requested.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
-        return DescribeProducersResponse(
-            topics=lazy_starmap(
-                lambda name, partition_indexes: TopicResponse(
-                    name=name,
-                    partitions=lazy_map(
-                        lambda partition_index: self._describe_partition_producers(name, partition_index, context),
-                        partition_indexes,
-                    ),
-                ),
-                requested.items(),
-            )
-        )
+
+        def describe(name: str, indexes: dict[int, None]) -> TopicResponse:
+            if not is_valid_topic_name(name) or context.is_authorized(TOPIC_READ, name):
+                partitions = lazy_map(lambda index: self._describe_partition_producers(name, index, context), indexes)
+            else:
+                code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                partitions = lazy_map(
+                    lambda index: PartitionResponse(partition_index=index, error_code=code, error_message=code.text),
+                    indexes,
+                )
+            return TopicResponse(name=name, partitions=partitions)
+
+        return DescribeProducersResponse(topics=lazy_starmap(describe, requested.items()))
 
     def _describe_partition_producers(
         self, topic: str, partition_index: int, context: RequestContext
@@ -196,12 +244,17 @@ class PartitionTransactionsApi:
         context.continues_after_disconnect = True
         codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
         marker_count = 0
+        is_authorized = context.is_authorized(CLUSTER_ALTER, audit=False) or context.is_authorized(CLUSTER_ACTION)
         async for marker in sliced(request.markers):
             partition_codes = codes_by_producer_id.setdefault(marker.producer_id, {})
             for topic in marker.topics:
                 for partition_index in topic.partition_indexes:
                     tp = TopicPartition(topic.name, partition_index)
-                    partition_codes[tp] = await self._write_marker(marker, tp, context)
+                    partition_codes[tp] = (
+                        await self._write_marker(marker, tp, context)
+                        if is_authorized
+                        else ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+                    )
                     marker_count += 1
                     if not marker_count % MARKERS_PER_YIELD:
                         await asyncio.sleep(0)

@@ -4,8 +4,8 @@
   PRODUCER_FENCED and v5 KIP-890 transactions. v6 (two-phase commit) is not supported, and Kafka does not offer it by
   default either. Without a transactional id, the result is a new producer id with epoch 0.
 - AddPartitionsToTxn (key 24), versions 0 to 5: v2 adds PRODUCER_FENCED and v3 is flexible. v4 adds batching and
-  verify_only for brokers, and v5 TRANSACTION_ABORTABLE. If any partition is unknown, nothing is added and the known
-  partitions get OPERATION_NOT_ATTEMPTED.
+  verify_only for brokers, and v5 TRANSACTION_ABORTABLE. If any partition is unknown or denied, nothing is added and the
+  other partitions get OPERATION_NOT_ATTEMPTED. Before v4, internal topics are denied even without an authorizer.
 - AddOffsetsToTxn (key 25), versions 0 to 4: v2 adds PRODUCER_FENCED, v3 is flexible, and v4 adds TRANSACTION_ABORTABLE.
   Unlike in Kafka, it creates the offsets topic if needed.
 - EndTxn (key 26), versions 0 to 5: v2 adds PRODUCER_FENCED, v3 is flexible, and v4 adds TRANSACTION_ABORTABLE. v5 bumps
@@ -28,8 +28,16 @@ from odradek.broker.coordinator.transaction.coordinator import TransactionCoordi
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
 from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import (
+    CLUSTER_ACTION,
+    CLUSTER_IDEMPOTENT_WRITE,
+    GROUP_READ,
+    TOPIC_WRITE,
+    TRANSACTIONAL_ID_WRITE,
+)
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_starmap
 from odradek.protocol.errors import ErrorCode
@@ -77,9 +85,21 @@ class TransactionsApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.ADD_PARTITIONS_TO_TXN, 0, 5, self.add_partitions_to_txn),
-            Route(ApiKey.ADD_OFFSETS_TO_TXN, 0, 4, self.add_offsets_to_txn),
-            Route(ApiKey.END_TXN, 0, 5, self.end_txn),
+            Route(
+                ApiKey.ADD_PARTITIONS_TO_TXN,
+                0,
+                5,
+                self.add_partitions_to_txn,
+                permissions=(TRANSACTIONAL_ID_WRITE, TOPIC_WRITE, CLUSTER_ACTION),
+            ),
+            Route(
+                ApiKey.ADD_OFFSETS_TO_TXN,
+                0,
+                4,
+                self.add_offsets_to_txn,
+                permissions=(TRANSACTIONAL_ID_WRITE, GROUP_READ),
+            ),
+            Route(ApiKey.END_TXN, 0, 5, self.end_txn, permissions=(TRANSACTIONAL_ID_WRITE,)),
         )
 
     # -- partitions -------------------------------------------------------------------------------------------------
@@ -88,11 +108,12 @@ class TransactionsApi:
         self, request: AddPartitionsToTxnRequest, context: RequestContext
     ) -> AddPartitionsToTxnResponse:
         """Add partitions to transactions, or verify that they were added."""
-        version = context.api_version
-        if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION:
+        if context.api_version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION:
+            if not context.is_authorized(CLUSTER_ACTION):
+                return AddPartitionsToTxnResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
             results = []
             async for transaction in sliced(request.transactions):
-                topic_results = await _build_topic_results(await self._add_or_verify(transaction, version))
+                topic_results = await _build_topic_results(await self._add_or_verify(transaction, context))
                 results.append(
                     AddPartitionsToTxnResult(transactional_id=transaction.transactional_id, topic_results=topic_results)
                 )
@@ -106,20 +127,27 @@ class TransactionsApi:
         )
         return AddPartitionsToTxnResponse(
             results_by_topic_v3_and_below=await _build_topic_results(
-                await self._add_or_verify(single_transaction, version)
+                await self._add_or_verify(single_transaction, context)
             )
         )
 
     async def _add_or_verify(
-        self, transaction: AddPartitionsToTxnTransaction, version: int
+        self, transaction: AddPartitionsToTxnTransaction, context: RequestContext
     ) -> dict[TopicPartition, ErrorCode]:
+        version = context.api_version
         partitions = await _collect_partitions(transaction.topics)
-        unknown_partition_errors = await self._find_unknown_partitions(partitions)
-        if unknown_partition_errors:
-            return {
-                tp: unknown_partition_errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED)
-                async for tp in sliced(partitions)
+        denied_topics: set[str] = set()
+        if version < FIRST_BATCHED_ADD_PARTITIONS_VERSION:
+            if not context.is_authorized(TRANSACTIONAL_ID_WRITE, transaction.transactional_id):
+                return dict.fromkeys(partitions, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+            denied_topics = {
+                topic.name
+                async for topic in sliced(transaction.topics)
+                if topic.name in INTERNAL_TOPICS or not context.is_authorized(TOPIC_WRITE, topic.name)
             }
+        errors = await self._find_partition_errors(partitions, denied_topics)
+        if errors:
+            return {tp: errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) async for tp in sliced(partitions)}
         if transaction.verify_only:
             return await self._coordinator.verify(
                 transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
@@ -137,16 +165,25 @@ class TransactionsApi:
             return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
         return dict.fromkeys(partitions, ErrorCode.NONE)
 
-    async def _find_unknown_partitions(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
-        image = self._image()
-        return {
-            tp: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION async for tp in sliced(partitions) if image.partition(tp) is None
-        }
+    async def _find_partition_errors(
+        self, partitions: Sequence[TopicPartition], denied_topics: set[str]
+    ) -> dict[TopicPartition, ErrorCode]:
+        image, errors = self._image(), {}
+        async for tp in sliced(partitions):
+            if tp.topic in denied_topics:
+                errors[tp] = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            elif image.partition(tp) is None:
+                errors[tp] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        return errors
 
     async def add_offsets_to_txn(
         self, request: AddOffsetsToTxnRequest, context: RequestContext
     ) -> AddOffsetsToTxnResponse:
         """Add the group's __consumer_offsets partition to a transaction."""
+        if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
+            return AddOffsetsToTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        if not context.is_authorized(GROUP_READ, request.group_id):
+            return AddOffsetsToTxnResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         try:
             if not await self._group_coordinator.ensure_topic():
                 raise CoordinatorNotAvailable
@@ -162,6 +199,8 @@ class TransactionsApi:
 
     async def end_txn(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
         """Commit or abort a transaction. The response is sent once the commit or abort can no longer be reversed."""
+        if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
+            return EndTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         version = context.api_version
         try:
             next_id_and_epoch = await self._coordinator.end_transaction(
@@ -229,10 +268,16 @@ class InitProducerIdApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.INIT_PRODUCER_ID, 0, 5, self.init_producer_id),)
+        permissions = (TRANSACTIONAL_ID_WRITE, TOPIC_WRITE, CLUSTER_IDEMPOTENT_WRITE)
+        return (Route(ApiKey.INIT_PRODUCER_ID, 0, 5, self.init_producer_id, permissions=permissions),)
 
     async def init_producer_id(self, request: InitProducerIdRequest, context: RequestContext) -> InitProducerIdResponse:
         """Assign a producer id and epoch."""
+        if request.transactional_id is None:
+            if not _may_produce_idempotently(context):
+                return _build_init_error_response(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
+        elif not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
+            return _build_init_error_response(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         has_id, has_epoch = request.producer_id != NO_PRODUCER_ID, request.producer_epoch != NO_PRODUCER_EPOCH
         if has_id != has_epoch:
             return _build_init_error_response(ErrorCode.INVALID_REQUEST)
@@ -250,6 +295,15 @@ class InitProducerIdApi:
                 to_versioned_error_code(exc, context.api_version, FIRST_INIT_VERSION_WITH_PRODUCER_FENCED)
             )
         return InitProducerIdResponse(producer_id=producer.producer_id, producer_epoch=producer.epoch)
+
+
+def _may_produce_idempotently(context: RequestContext) -> bool:
+    """Return whether the client has WRITE on any topic or IDEMPOTENT_WRITE on the cluster (KIP-679)."""
+    return (
+        context.authorizer is None
+        or context.authorizer.authorize_by_resource_type(context.principal, context.client_host, TOPIC_WRITE)
+        or context.is_authorized(CLUSTER_IDEMPOTENT_WRITE)
+    )
 
 
 def _build_init_error_response(code: ErrorCode) -> InitProducerIdResponse:

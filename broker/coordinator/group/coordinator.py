@@ -171,8 +171,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         super().on_metadata_update(delta, image)
         if delta.deleted_topics:
             self.on_topics_deleted(topic.name for topic in delta.deleted_topics)
-        if delta.created_topics or self._context.last_topic_creation_offset < 0:
-            self._context.last_topic_creation_offset = image.end_offset - 1
+        if delta.created_topics or delta.changed_acl_ids or self._context.regex_refresh_offset < 0:
+            self._context.regex_refresh_offset = image.end_offset - 1
         self._notify_topic_changes(delta)
 
     def _notify_topic_changes(self, delta: MetadataDelta) -> None:

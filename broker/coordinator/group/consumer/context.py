@@ -39,9 +39,9 @@ class ConsumerGroupContext:
         self.new_uuid = new_uuid
         self.topic_hashes = TopicHashCache()
         self.stats = GroupCoordinatorMetrics()
-        # Metadata log offset of the latest image in which a topic was created. Regexes that were resolved against an
-        # earlier image may miss topics and must be resolved again.
-        self.last_topic_creation_offset = -1
+        # Metadata log offset of the latest image in which a topic was created or an ACL changed. Regexes that were
+        # resolved against an earlier image must be resolved again.
+        self.regex_refresh_offset = -1
 
     def metadata_offset(self) -> int:
         """Return the offset of the last record in the current metadata image."""

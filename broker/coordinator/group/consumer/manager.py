@@ -268,7 +268,9 @@ class ConsumerMembershipHandler:
             self._context, self.timers, self.assignment_manager, group, old, _apply_heartbeat(old, request), records
         )
         topic_names_changed = update.maybe_add_metadata_record()
-        regex_change = self._regex_resolver.update_subscription(group, old, update.new, records)
+        regex_change = self._regex_resolver.update_subscription(
+            group, old, update.new, records, request.may_describe_topic
+        )
         update.maybe_bump_group_epoch(
             has_subscription_changed=topic_names_changed or regex_change is RegexChange.CHANGED_RESOLVED
         )
@@ -592,7 +594,8 @@ class ClassicMemberHandler:
         )
         topic_names_changed = update.maybe_add_metadata_record()
         has_subscription_changed = (
-            self._regex_resolver.update_subscription(group, old, update.new, records) is not RegexChange.NONE
+            self._regex_resolver.update_subscription(group, old, update.new, records, request.may_describe_topic)
+            is not RegexChange.NONE
             or topic_names_changed
         )
         update.maybe_bump_group_epoch(has_subscription_changed=has_subscription_changed)

@@ -1,7 +1,8 @@
 """Resolution of regex subscriptions to topic names.
 
-A heartbeat starts a resolution if a regex is new, topics were created or the refresh interval has elapsed. Each group
-runs one resolution at a time, at most once every ten seconds.
+A heartbeat starts a resolution if a regex is new, topics were created, ACLs changed or the refresh interval has
+elapsed. Each group runs one resolution at a time, at most once every ten seconds. It considers only the topics that the
+sender of that heartbeat may describe.
 
 Matching runs in an executor. The result is then queued like a request on the group's shard (the in-memory state for one
 partition of `__consumer_offsets`). The shard stores it and bumps the group epoch if the matched topics changed.
@@ -24,6 +25,7 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.records import group_epoch_record, regex_record, regex_tombstone
 from odradek.broker.coordinator.runtime import regex
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
+from odradek.broker.runtime.slicing import sliced
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +77,12 @@ class TopicRegexResolver:
         self._resolving_group_ids: set[str] = set()
 
     def update_subscription(
-        self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, records: list[CoordinatorRecord]
+        self,
+        group: ConsumerGroup,
+        old: ConsumerGroupMember,
+        new: ConsumerGroupMember,
+        records: list[CoordinatorRecord],
+        may_describe_topic: Callable[[str], bool] | None,
     ) -> RegexChange:
         """Apply a member's regex change and start a resolution if one is due.
 
@@ -87,7 +94,7 @@ class TopicRegexResolver:
         if old.topic_regex != new.topic_regex:
             change, is_new_regex = self._apply_regex_change(group, old.topic_regex, new.topic_regex, records)
         if is_new_regex or group.regex_counts:
-            self._resolve_if_due(group, old, new, is_new_regex=is_new_regex)
+            self._resolve_if_due(group, old, new, may_describe_topic, is_new_regex=is_new_regex)
         return change
 
     def _apply_regex_change(
@@ -110,7 +117,13 @@ class TopicRegexResolver:
         ), False
 
     def _resolve_if_due(
-        self, group: ConsumerGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, *, is_new_regex: bool
+        self,
+        group: ConsumerGroup,
+        old: ConsumerGroupMember,
+        new: ConsumerGroupMember,
+        may_describe_topic: Callable[[str], bool] | None,
+        *,
+        is_new_regex: bool,
     ) -> None:
         if group.group_id in self._resolving_group_ids:
             return
@@ -127,15 +140,19 @@ class TopicRegexResolver:
             or last_resolution is None
             or age_ms is None
             or len(subscribed_regexes) != len(group.resolved_regexes)
-            or last_resolution.version < self._context.last_topic_creation_offset
+            or last_resolution.version < self._context.regex_refresh_offset
             or not 0 <= age_ms <= self._context.config.regex_refresh_interval_ms
         ):
             self._resolving_group_ids.add(group.group_id)
-            self._spawn(f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed_regexes))
+            self._spawn(
+                f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed_regexes, may_describe_topic)
+            )
 
-    async def _resolve(self, group_id: str, expressions: Iterable[str]) -> None:
+    async def _resolve(
+        self, group_id: str, expressions: Iterable[str], may_describe_topic: Callable[[str], bool] | None
+    ) -> None:
         image = self._context.image()
-        topics = tuple(image.topics_by_name)
+        topics = list(image.topics_by_name)
         metadata_offset, now_ms = self._context.metadata_offset(), self._context.now_ms()
 
         def compute() -> list[CoordinatorRecord]:
@@ -148,6 +165,8 @@ class TopicRegexResolver:
             ]
 
         try:
+            if may_describe_topic is not None:
+                topics = [topic async for topic in sliced(topics) if may_describe_topic(topic)]
             records = await self._context.run_in_executor(compute)
         except Exception:  # The next heartbeat retries the resolution.
             logger.exception("failed to resolve regular expressions group=%s", group_id)

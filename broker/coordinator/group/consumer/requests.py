@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import InvalidRequest, UnsupportedAssignor
@@ -33,6 +33,8 @@ class ConsumerHeartbeatRequest(NamedTuple):
     owned_partitions: MemberAssignment | None = None
     client_id: str = ""
     client_host: str = ""
+    may_describe_topic: Callable[[str], bool] | None = None
+    """Restricts the topics that regexes match if this request starts their resolution. None allows all topics."""
 
     @property
     def is_full_request(self) -> bool:

@@ -265,11 +265,13 @@ async def test_listing_five_thousand_partitions_builds_each_topic_once(
 ) -> None:
     await controller.create_topics([NewTopic(f"big{i}", 50, 1) for i in range(100)])
     cache = api._topic_cache
-    first = list(cache.get_all(controller.image, include_authorized_operations=False))
-    again = cache.get_all(controller.image, include_authorized_operations=False)
+    first = [cache.get(controller.image, topic) for topic in controller.image.topics_by_name.values()]
+    again = [cache.get(controller.image, topic) for topic in controller.image.topics_by_name.values()]
     assert all(x is y for x, y in zip(first, again, strict=True))
     await controller.create_topics([NewTopic("one-more", 1, 1)])
-    after = {t.name: t for t in cache.get_all(controller.image, include_authorized_operations=False)}
+    after = {
+        t.name: t for t in [cache.get(controller.image, topic) for topic in controller.image.topics_by_name.values()]
+    }
     assert all(after[t.name] is t for t in first)
 
 

@@ -50,7 +50,7 @@ def new_cache(slots: int = 10, clock: Clock | None = None) -> FetchSessionCache:
 def resolve(
     cache: FetchSessionCache, message: FetchRequest, version: int = TOPIC_NAME_VERSION
 ) -> FetchSession | ErrorCode:
-    return cache.resolve(decode_fetch_request(memoryview(encode_bytes(message, version)), 0, version))
+    return cache.resolve(decode_fetch_request(memoryview(encode_bytes(message, version)), 0, version), "User:alice")
 
 
 def create_session(cache: FetchSessionCache, *partitions: tuple[str, int]) -> FetchSession:
