@@ -115,7 +115,7 @@ def _render_row(route: Route) -> str:
     module = route.handler.__module__.replace(".", "/")
     permissions = ", ".join(
         f"{_to_camel_case(operation.name)} on {_to_camel_case(resource_type.name)}"
-        for operation, resource_type in route.permissions or ()
+        for operation, resource_type in route.permissions
     )
     cells = (int(route.api_key), format_api_name(route.api_key), versions, permissions or "None", f"`{module}.py`")
     return f"| {' | '.join(map(str, cells))} |\n"

@@ -74,8 +74,6 @@ NO_CONTROLLER = -1
 FIRST_VERSION_WITH_TOPIC_ID_LOOKUP = 12
 FIRST_VERSION_WITH_THROTTLE = 3
 """From this version on, throttle_time_ms is the first field of the response."""
-CLUSTER_AUTHORIZED_OPERATIONS = 8096
-"""Bit mask of CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS and IDEMPOTENT_WRITE."""
 
 MAX_EAGER_PARTITIONS = 1000
 """The partition entries of a larger topic are built when they are first encoded."""

@@ -189,8 +189,8 @@ class Route:
         min_version: Lowest advertised version.
         max_version: Highest advertised version.
         handler: Handles decoded requests.
-        codec: A specialised codec, or None for the one declared in `protocol.messages`.
         permissions: The permissions that the handler checks. Empty if every client may use the API.
+        codec: A specialised codec, or None for the one declared in `protocol.messages`.
         reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
             Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
             advertised.
@@ -204,8 +204,8 @@ class Route:
     min_version: int
     max_version: int
     handler: Handler
+    permissions: tuple[Permission, ...]
     codec: RouteCodec | None = None
-    permissions: tuple[Permission, ...] | None = None
     reject_below_version: int = -1
     is_quota_exempt: bool = False
     is_pipelined: bool = False

@@ -83,7 +83,7 @@ class ProduceServer:
         self.now_ms = host.clock.now_ms
         verifier = ScriptedVerifier(host.manager)
         api = ProduceApi(host.manager, host.image, LeaderHints(host.image), host.executors, verifier, frozenset(), self)
-        routes = (*api.routes(), Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: ApiVersionsResponse()))
+        routes = (*api.routes(), Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: ApiVersionsResponse(), ()))
         dispatcher = RequestDispatcher(
             {route.api_key: route for route in routes}, self.stats, self.quotas, self.monotonic_ns
         )

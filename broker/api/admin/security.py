@@ -188,8 +188,8 @@ class SaslApi:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         return (
-            Route(ApiKey.SASL_HANDSHAKE, 0, 1, self.sasl_handshake),
-            Route(ApiKey.SASL_AUTHENTICATE, 0, 2, self.sasl_authenticate),
+            Route(ApiKey.SASL_HANDSHAKE, 0, 1, self.sasl_handshake, permissions=()),  # used before login
+            Route(ApiKey.SASL_AUTHENTICATE, 0, 2, self.sasl_authenticate, permissions=()),
         )
 
     async def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:

@@ -174,7 +174,7 @@ class ProduceApi:
         )
         permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
         return (
-            Route(ApiKey.PRODUCE, 0, 13, self.produce, codec, permissions, reject_below_version=3, is_pipelined=True),
+            Route(ApiKey.PRODUCE, 0, 13, self.produce, permissions, codec, reject_below_version=3, is_pipelined=True),
         )
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:

@@ -50,10 +50,10 @@ class DispatcherHarness:
         ticks = count(0, 1_000_000)
         self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: next(ticks))
         routes = {
-            ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, self._handle, **route_options),
-            ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self._handle),
-            ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, reject_below_version=3),
-            ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, is_quota_exempt=True),
+            ApiKey.LIST_GROUPS: Route(ApiKey.LIST_GROUPS, 0, 4, self._handle, (), **route_options),
+            ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self._handle, ()),
+            ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, (), reject_below_version=3),
+            ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, (), is_quota_exempt=True),
         }
         self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: next(ticks))
 
@@ -394,7 +394,7 @@ async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: D
         harness.requests.append(request)
         await asyncio.Event().wait()
 
-    routes = {key: Route(key, 0, 4, wait_forever) for key in (ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
+    routes = {key: Route(key, 0, 4, wait_forever, ()) for key in (ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
     body = encode_bytes(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)
     frame = encode_request_header(ApiKey.LIST_GROUPS, 4, 1, "app") + body
@@ -484,7 +484,7 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
     async def run_inline(call: Callable[[], Any]) -> Any:
         return call()
 
-    routes = {key: Route(key, 0, 4, handle) for key in (ApiKey.SYNC_GROUP, ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
+    routes = {key: Route(key, 0, 4, handle, ()) for key in (ApiKey.SYNC_GROUP, ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
     sync = to_frame(build_request(SyncGroupRequest, {("assignments",): MAX_INLINE_ELEMENTS + 1}, str), 4)[4:]
     frames = [sync] * MAX_LARGE_REQUESTS + [LARGE_LIST_GROUPS]
@@ -503,7 +503,7 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
     async def join(request: Any, context: RequestContext) -> None:
         await rebalance.wait()
 
-    routes = {key: Route(key, 0, 4, join) for key in (api_key, ApiKey.API_VERSIONS)}
+    routes = {key: Route(key, 0, 4, join, ()) for key in (api_key, ApiKey.API_VERSIONS)}
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0)
     data = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
     if api_key is ApiKey.JOIN_GROUP:

@@ -42,18 +42,18 @@ def test_every_served_version_is_declared() -> None:
 @pytest.mark.parametrize(("first", "last"), [(2, 13), (3, 14), (9, 8)])
 def test_version_without_schema_is_detected(first: int, last: int) -> None:
     with pytest.raises(ValueError, match="PRODUCE"):
-        validate_route_versions({ApiKey.PRODUCE: Route(ApiKey.PRODUCE, first, last, _handler)})
+        validate_route_versions({ApiKey.PRODUCE: Route(ApiKey.PRODUCE, first, last, _handler, ())})
 
 
 def test_no_key_is_served_twice() -> None:
-    route = Route(ApiKey.FETCH, 4, 18, _handler)
+    route = Route(ApiKey.FETCH, 4, 18, _handler, ())
     with pytest.raises(ValueError, match="FETCH"):
         build_handler_table((FakeHandler(route), FakeHandler(route)))
 
 
 def test_table_is_sorted_by_key() -> None:
     table = build_handler_table(
-        (FakeHandler(Route(ApiKey.FETCH, 4, 18, _handler)), FakeHandler(Route(ApiKey.PRODUCE, 0, 13, _handler)))
+        (FakeHandler(Route(ApiKey.FETCH, 4, 18, _handler, ())), FakeHandler(Route(ApiKey.PRODUCE, 0, 13, _handler, ())))
     )
     assert list(table) == [ApiKey.PRODUCE, ApiKey.FETCH]
 

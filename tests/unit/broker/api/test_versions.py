@@ -17,8 +17,8 @@ async def noop_handler(request: object, context: RequestContext) -> None:
 def create_api(image: MetadataImage = IMAGE) -> ApiVersionsApi:
     table: dict[ApiKey, Route] = {}
     api = ApiVersionsApi(lambda: table, image_of(image))
-    table[ApiKey.METADATA] = Route(ApiKey.METADATA, 0, 13, noop_handler)
-    table[ApiKey.PRODUCE] = Route(ApiKey.PRODUCE, 0, 13, noop_handler, reject_below_version=3)
+    table[ApiKey.METADATA] = Route(ApiKey.METADATA, 0, 13, noop_handler, ())
+    table[ApiKey.PRODUCE] = Route(ApiKey.PRODUCE, 0, 13, noop_handler, (), reject_below_version=3)
     table[ApiKey.API_VERSIONS] = api.routes()[0]
     return api
 

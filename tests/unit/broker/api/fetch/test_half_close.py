@@ -32,7 +32,10 @@ async def test_half_close_cancels_only_a_fetch_that_may_wait(
     hosted.create("t", PARTITION_COUNT)
     sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
     (route,) = FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20).routes()
-    routes = {ApiKey.FETCH: route, ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: None)}
+    routes = {
+        ApiKey.FETCH: route,
+        ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: None, ()),
+    }
     quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), monotonic_ns)
     peer = SocketPeer(create_resources(RequestDispatcher(routes, BrokerStats(), quotas, monotonic_ns)))
     topic = FetchTopic(topic="t", partitions=[FetchPartition(partition=index) for index in range(PARTITION_COUNT)])

@@ -27,7 +27,7 @@ class Server:
         self.requests = []
         sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
         (route,) = FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20).routes()
-        routes = {ApiKey.FETCH: route, ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda *_: None)}
+        routes = {ApiKey.FETCH: route, ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda *_: None, ())}
         quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
         self.dispatcher = RequestDispatcher(routes, BrokerStats(), quotas, lambda: 0, self.decode)
 

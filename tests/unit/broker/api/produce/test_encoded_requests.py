@@ -54,7 +54,7 @@ class FakeConnection:
         (route,) = self.api.routes()
         routes = {
             ApiKey.PRODUCE: route,
-            ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce),
+            ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce, ()),
         }
         self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: 0)
         self.context = RequestContext(1, LISTENER, "127.0.0.1", time_slice_end_ns=hosted.clock.monotonic_ns() + 1)
