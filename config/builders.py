@@ -60,6 +60,7 @@ def build_network_config(
         socket_listen_backlog_size=get("socket.listen.backlog.size"),
         connections_max_idle_ms=get("connections.max.idle.ms"),
         stall_timeout_ms=get("odradek.socket.stall.timeout.ms"),
+        authentication_timeout_ms=get("odradek.authentication.timeout.ms"),
         limits=build_connection_limits(resolver),
     )
 

@@ -29,6 +29,7 @@ class SourcedValue(NamedTuple):
 
 ConfigLayer = Mapping[str, SourcedValue]
 
+_JAAS_FILE_OPTION = re.compile(r"""-Djava\.security\.auth\.login\.config==?["']?(?:file:)?([^\s"']+)""")
 _NON_CONFIG_VARIABLES = frozenset(
     {
         "KAFKA_CLUSTER_ID",
@@ -96,12 +97,15 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
     """Convert KAFKA_ environment variables to config values.
 
     Args:
-        environ: Environment variables. Those without the prefix, and JVM and tool options, are ignored.
+        environ: Environment variables. Those without the prefix, and JVM and tool options, are ignored, except
+            for the JAAS file in KAFKA_OPTS.
 
     Returns:
         Values by config key, each with its variable name as the origin.
     """
     values = {}
+    if paths := _JAAS_FILE_OPTION.findall(environ.get("KAFKA_OPTS", "")):
+        values["odradek.sasl.jaas.file"] = SourcedValue(paths[-1], "environment KAFKA_OPTS")
     for variable in sorted(environ):
         if (
             not variable.startswith("KAFKA_")

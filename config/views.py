@@ -244,6 +244,7 @@ class NetworkConfig(NamedTuple):
     socket_listen_backlog_size: int = 50
     connections_max_idle_ms: int = 600_000
     stall_timeout_ms: int = 30_000
+    authentication_timeout_ms: int = 10_000
     limits: ConnectionLimits = ConnectionLimits()
 
 

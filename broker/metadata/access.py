@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from odradek.broker.security.acl import Acl
+from odradek.broker.security.scram import ScramCredential
 from odradek.protocol.stored.cluster import (
     AccessControlEntryRecord,
     ClientQuotaRecord,
@@ -23,18 +24,6 @@ QuotaEntity = tuple[tuple[str, str | None], ...]
 
 CredentialKey = tuple[str, int]
 """A user name and the wire protocol code of a SCRAM mechanism."""
-
-
-class ScramCredential(NamedTuple):
-    """A stored SCRAM credential. Only the iteration count may be disclosed."""
-
-    salt: bytes
-    stored_key: bytes
-    server_key: bytes
-    iterations: int
-
-    def __repr__(self) -> str:
-        return f"ScramCredential([hidden], iterations={self.iterations})"
 
 
 class AccessImage(NamedTuple):

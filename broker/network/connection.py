@@ -155,6 +155,13 @@ class Dispatcher(Protocol):
         """
 
 
+class RequestGate(Protocol):
+    """Keeps requests from the dispatcher unless the client is authenticated."""
+
+    def intercept(self, frame: memoryview, context: RequestContext) -> PendingRequest | None:
+        """Return None to admit a frame. Otherwise return a request whose handler processes it instead."""
+
+
 class ConnectionResources:
     """Buffers and dependencies shared by all connections that use the same dispatcher."""
 
@@ -202,6 +209,7 @@ class Connection:
     __slots__ = (
         "_buffered_bytes",
         "_eof_received",
+        "_gate",
         "_has_unsent",
         "_is_buffer_full",
         "_is_reading",
@@ -209,9 +217,11 @@ class Connection:
         "_is_stopping",
         "_is_waiting_for_memory",
         "_large_buffer",
+        "_login_timer",
         "_page_load_task",
         "_reserved_at",
         "_resources",
+        "_resources_after_login",
         "_socket",
         "_unmute_timer",
         "client_host",
@@ -235,7 +245,9 @@ class Connection:
         client_host: str,
         connection_id: int,
     ) -> None:
-        self._resources = resources
+        self._resources = self._resources_after_login = resources
+        self._gate: RequestGate | None = None
+        self._login_timer: asyncio.TimerHandle | None = None  # set until the client has authenticated
         self._socket = sock
         self.listener = listener
         self.client_host = client_host
@@ -264,6 +276,29 @@ class Connection:
     def start(self) -> None:
         """Start reading from the socket."""
         self._set_reading(True)
+
+    def require_login(self, gate: RequestGate, resources: ConnectionResources, timeout_s: float) -> None:
+        """Pass every frame through a gate. Must be called before `start`.
+
+        Args:
+            gate: Authenticates the client, and then calls `complete_login`.
+            resources: The request memory and frame size limit that apply until then.
+            timeout_s: Time after which the connection is closed unless the client has authenticated.
+        """
+        self._gate, self._resources = gate, resources
+        self._login_timer = resources.loop.call_later(timeout_s, self.close)
+
+    def complete_login(self, principal: str) -> None:
+        """Set the client's principal and lift the limits of `require_login`. No frame may be in progress."""
+        if self._login_timer is None or self.closed:
+            return
+        self._login_timer.cancel()
+        self._login_timer = None
+        self.context.principal = principal
+        buffered = self.recv_buffer
+        self._set_recv_buffer(_EMPTY)
+        self._resources = self._resources_after_login
+        self._set_recv_buffer(buffered)
 
     def is_busy(self) -> bool:
         """Return True if a request is pending, a response is unsent, or the connection is muted."""
@@ -464,7 +499,8 @@ class Connection:
         context.owns_frame = self._large_buffer is not None
         context.time_slice_end_ns = time_slice_end_ns
         try:
-            result = self._resources.dispatcher.execute(frame, context)
+            intercepted = None if self._gate is None else self._gate.intercept(frame, context)
+            result = self._resources.dispatcher.execute(frame, context) if intercepted is None else intercepted
         except (ProtocolError, CloseConnection) as reason:
             self._queue_outcome(reason)
             return
@@ -643,6 +679,8 @@ class Connection:
         self.pending.clear()
         if self._unmute_timer is not None:
             self._unmute_timer.cancel()
+        if self._login_timer is not None:
+            self._login_timer.cancel()
         if self._page_load_task is not None:
             self._page_load_task.cancel()
         self._resources.on_close(self)

@@ -7,14 +7,15 @@ import logging
 import socket
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
+from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
+from odradek.broker.network.route import RequestContext
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
@@ -22,6 +23,7 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
+from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +31,15 @@ MAX_ACCEPTS_PER_ITERATION = 64
 REJECTION_LOG_INTERVAL_MS = 1_000
 ACCEPT_PAUSE_MS = 100
 """Back-off after accept() fails, for example because the process is out of file descriptors."""
+LOGIN_MEMORY_BYTES = 16 * 1024 * 1024
+"""Replaces `queued.max.request.bytes` for all connections that have yet to log in."""
+
+
+class LoginPolicy(NamedTuple):
+    """How the clients of a listener log in: each connection's gate, and the largest frame before login."""
+
+    create_gate: Callable[[RequestContext], RequestGate]
+    max_frame_bytes: int
 
 
 class SocketServer:
@@ -57,6 +68,8 @@ class SocketServer:
         self._config = config
         self._resource_limits = resource_limits or ResourceLimits()
         self._request_memory = RequestMemory(self._resource_limits.requests)
+        self._login_memory = RequestMemory(ResourceLimit(maximum=LOGIN_MEMORY_BYTES))
+        self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
         self._rate_quotas = rate_quotas
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
@@ -136,12 +149,18 @@ class SocketServer:
         """Return all bound listeners, with controller listeners last."""
         return tuple(listener for _, listener in self._listening_sockets)
 
-    def open(self, dispatcher: Dispatcher, controller_dispatcher: Dispatcher | None = None) -> None:
+    def open(
+        self,
+        dispatcher: Dispatcher,
+        controller_dispatcher: Dispatcher | None = None,
+        logins: Mapping[str, LoginPolicy] | None = None,
+    ) -> None:
         """Start accepting connections on the bound listeners.
 
         Args:
             dispatcher: Handles requests on broker listeners.
             controller_dispatcher: Handles requests on controller listeners. None uses `dispatcher`.
+            logins: The policy of each SASL listener, by name.
 
         Raises:
             OSError: A socket could not start listening.
@@ -163,6 +182,14 @@ class SocketServer:
                 dict.fromkeys((listener.name for listener in self.controller_listeners), controller_resources)
             )
         for sock, listener in self._listening_sockets:
+            if listener.protocol.startswith("SASL_"):
+                policy = (logins or {})[listener.name]
+                self._logins[listener.name] = (
+                    policy,
+                    create_resources(
+                        dispatcher, max_frame_bytes=policy.max_frame_bytes, request_memory=self._login_memory
+                    ),
+                )
             try:
                 sock.listen(max(self._config.socket_listen_backlog_size, 1024))
             except OSError as exc:  # another process bound the port as well, and listened first
@@ -221,6 +248,10 @@ class SocketServer:
         self._accepted_count += 1
         connection = Connection(self._resources[listener.name], client_socket, listener, host, self._accepted_count)
         connection.context.client_port = address[1]
+        if listener.name in self._logins:
+            policy, resources = self._logins[listener.name]
+            timeout_s = self._config.authentication_timeout_ms / 1000
+            connection.require_login(policy.create_gate(connection.context), resources, timeout_s)
         self._connections[connection.id] = connection
         self._counts_by_host[host] += 1
         self._counts_by_listener[listener.name] += 1
@@ -289,6 +320,7 @@ class SocketServer:
     def reclaim_resources(self) -> None:
         """Close stalled connections and release idle buffers. Call about once per second."""
         self._request_memory.release_idle_pool()
+        self._login_memory.release_idle_pool()
         are_files_scarce = self._resource_limits.pinned_files.is_half_used
         if not are_files_scarce and not self._resource_limits.requests.used:
             return

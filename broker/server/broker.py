@@ -10,6 +10,7 @@ import logging
 from contextlib import nullcontext
 from functools import partial
 
+from odradek.broker.api.authentication import SaslGate
 from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
@@ -25,6 +26,7 @@ from odradek.broker.metadata.loader import (
 from odradek.broker.metadata.publishers import MetadataChangeLogger
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.server import MonitoringServer
+from odradek.broker.network.socket_server import LoginPolicy
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, PARTITION_BYTES
@@ -374,9 +376,20 @@ class Broker:
             monotonic_ns=runtime.clock.monotonic_ns,
         )
         controller_routes = build_controller_handler_table(routes, runtime.image, runtime.config.node_id)
+        controller_names = {listener.name for listener in network.socket_server.controller_listeners}
+        create_gate = partial(SaslGate, clock=runtime.clock, audit=runtime.audit)
+        logins = {
+            name: LoginPolicy(
+                partial(create_gate, listener=sasl, routes=controller_routes if name in controller_names else routes),
+                sasl.max_receive_bytes,
+            )
+            for name, sasl in network.sasl.items()
+        }
+        network.sasl.start(runtime.tasks)
         network.socket_server.open(
             create_dispatcher(routes),
-            create_dispatcher(controller_routes) if network.socket_server.controller_listeners else None,
+            create_dispatcher(controller_routes) if controller_names else None,
+            logins,
         )
         runtime.scheduler.schedule_periodic("limits", LIMIT_CHECK_INTERVAL_MS, self._check_limits)
         runtime.scheduler.schedule_periodic(

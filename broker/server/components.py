@@ -46,6 +46,8 @@ from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.broker.security.credentials import ScramCredentials
+from odradek.broker.security.sasl_config import SaslListeners
 from odradek.broker.server.publishers import ClientQuotaPublisher
 from odradek.config.builders import (
     build_alter_log_dirs_config,
@@ -103,6 +105,10 @@ class RuntimeComponents:
     def image(self) -> MetadataImage:
         """Return the committed metadata image."""
         return self.controller.image
+
+    def scram_credentials(self) -> ScramCredentials:
+        """Return the SCRAM credentials. There are none until the metadata log is opened."""
+        return self.image().access.credentials if hasattr(self, "controller") else {}
 
 
 class StorageComponents:
@@ -315,6 +321,12 @@ class NetworkComponents:
 
     def __init__(self, *, runtime: RuntimeComponents, storage: StorageComponents, open_files_limit: int) -> None:
         config = build_network_config(runtime.static_resolver)
+        self.sasl = SaslListeners(
+            runtime.static_resolver,
+            config.listeners + config.controller_listeners,
+            get_scram_credentials=runtime.scram_credentials,
+            run_in_executor=runtime.executors.run_cpu,
+        )
         self.client_metrics = ClientMetricsStore()
         self.fetch_sessions = FetchSessionCache(
             runtime.config.max_incremental_fetch_session_cache_slots,

@@ -26,6 +26,7 @@ from odradek.broker.runtime.gc_tuning import (
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config
+from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.errors import StorageError
 
@@ -94,7 +95,11 @@ def run(resolver: ConfigResolver, listener: StartupListener | None = None) -> in
 
 
 async def _serve(resolver: ConfigResolver, listener: StartupListener) -> int:
-    broker = Broker(resolver, raise_fd_limit(), gc_disabled)
+    try:
+        broker = Broker(resolver, raise_fd_limit(), gc_disabled)
+    except InvalidConfig as failure:
+        listener.on_failure(format_startup_error(failure))
+        return 1
     _install_signal_handlers(broker)
     listener.on_starting(broker)
     try:

@@ -80,6 +80,23 @@ KEYS: tuple[ConfigKey, ...] = (
         "applies while other clients wait for its memory or file descriptors.",
     ),
     broker_key(
+        "odradek.authentication.timeout.ms",
+        INT,
+        10_000,
+        Range(1),
+        LOW,
+        "Time in which a new connection must complete its TLS handshake and SASL login.",
+    ),
+    broker_key(
+        "odradek.sasl.jaas.file",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "JAAS file with a KafkaServer section. The default is the value of -Djava.security.auth.login.config in the "
+        "KAFKA_OPTS environment variable.",
+    ),
+    broker_key(
         "odradek.queued.max.response.bytes",
         LONG,
         104_857_600,

@@ -14,7 +14,7 @@ DescribeUserScramCredentials (key 50) and AlterUserScramCredentials (51), versio
 
 SaslHandshake (key 17), versions 0 to 1, and SaslAuthenticate (36), versions 0 to 2:
 
-- Every request fails with ILLEGAL_SASL_STATE.
+- Logins do not reach the dispatcher (see `security/sasl.py`). Any other request fails with ILLEGAL_SASL_STATE.
 
 See KIP-140, KIP-290, KIP-554 and Kafka's AclApis, ScramControlManager and ScramImage.
 """
@@ -183,7 +183,7 @@ def _build_alter_credentials_result(
 
 
 class SaslApi:
-    """Rejects SASL as Kafka does on a PLAINTEXT listener, so that a misconfigured client reports the cause."""
+    """Rejects SASL requests on a listener without SASL, and after login unless they are a re-authentication."""
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -193,15 +193,15 @@ class SaslApi:
         )
 
     async def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:
-        """Return ILLEGAL_SASL_STATE, because SASL is not supported."""
+        """Return ILLEGAL_SASL_STATE."""
         return SaslHandshakeResponse(error_code=ErrorCode.ILLEGAL_SASL_STATE)
 
     async def sasl_authenticate(
         self, request: SaslAuthenticateRequest, context: RequestContext
     ) -> SaslAuthenticateResponse:
-        """Return ILLEGAL_SASL_STATE, because SASL is not supported."""
+        """Return ILLEGAL_SASL_STATE."""
         return SaslAuthenticateResponse(
-            error_code=ErrorCode.ILLEGAL_SASL_STATE, error_message="The listener does not use SASL."
+            error_code=ErrorCode.ILLEGAL_SASL_STATE, error_message="No SASL authentication is in progress."
         )
 
 

@@ -11,14 +11,12 @@ Source: ScramControlManager, ScramImage, ScramFormatter; RFC 5802.
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from odradek.broker.metadata.access import CredentialKey, ScramCredential, credential_record
+from odradek.broker.metadata.access import CredentialKey, credential_record
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     DuplicateResource,
@@ -31,12 +29,10 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.security.scram import MAX_ITERATIONS, MIN_ITERATIONS, SCRAM_MECHANISMS
 from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 
-HASH_ALGORITHMS = {1: "sha256", 2: "sha512"}
-"""Hash algorithm by SCRAM mechanism code."""
-
-MIN_ITERATIONS, MAX_ITERATIONS = 4_096, 16_384
+_MECHANISMS_BY_CODE = {mechanism.code: mechanism for mechanism in SCRAM_MECHANISMS.values()}
 
 MIN_SCRAM_METADATA_VERSION = 11
 """The first `metadata.version` that supports SCRAM records."""
@@ -152,19 +148,13 @@ def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
         raise UnacceptableCredential("Too few iterations")
     if upsertion.iterations > MAX_ITERATIONS:
         raise UnacceptableCredential("Too many iterations")
-    hash_name = HASH_ALGORITHMS[upsertion.mechanism]
-    client_key = hmac.digest(upsertion.salted_password, b"Client Key", hash_name)
-    credential = ScramCredential(
-        salt=upsertion.salt,
-        stored_key=hashlib.new(hash_name, client_key).digest(),
-        server_key=hmac.digest(upsertion.salted_password, b"Server Key", hash_name),
-        iterations=upsertion.iterations,
-    )
+    mechanism = _MECHANISMS_BY_CODE[upsertion.mechanism]
+    credential = mechanism.derive_credential(upsertion.salted_password, upsertion.salt, upsertion.iterations)
     return credential_record((upsertion.user, upsertion.mechanism), credential)
 
 
 def _check_user_and_mechanism(user: str, mechanism: int) -> None:
     if not user:
         raise UnacceptableCredential("Username must not be empty")
-    if mechanism not in HASH_ALGORITHMS:
+    if mechanism not in _MECHANISMS_BY_CODE:
         raise UnsupportedMechanism("Unknown SCRAM mechanism")

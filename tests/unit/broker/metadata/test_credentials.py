@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.broker.metadata.access import AccessImage, ScramCredential
+from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller.credentials import Upsertion, describe_credentials, plan_alter_credentials
 from odradek.broker.metadata.errors import (
     DuplicateResource,
@@ -18,6 +18,7 @@ from odradek.broker.metadata.errors import (
     UnsupportedVersion,
 )
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.security.scram import ScramCredential
 from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
 from tests.unit.broker.conftest import Node
 

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.broker.metadata.access import AccessImage, ScramCredential
+from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import (
     BrokerImage,
@@ -21,6 +21,7 @@ from odradek.broker.metadata.snapshot import (
     parse_snapshot_name,
 )
 from odradek.broker.security.acl import Acl
+from odradek.broker.security.scram import ScramCredential
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.stored.cluster import DelegationTokenRecord, FeatureLevelRecord
 from odradek.protocol.stored.raft import VotersRecord, VotersVoter

@@ -1,0 +1,80 @@
+"""Connects the SASL state machine to a connection, and delays the response to a failed login."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from odradek.broker.network.connection import PendingRequest
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.sasl import SaslListener, SaslServerAuthenticator, State
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
+from odradek.storage.env.clock import Clock
+
+logger = logging.getLogger(__name__)
+
+
+class SaslGate:
+    """The `RequestGate` of one connection on a SASL listener.
+
+    Its frames bypass the dispatcher, so they use neither its slots for large requests nor any client's quota.
+
+    Args:
+        context: The connection's first context.
+        listener: The listener's SASL settings.
+        routes: The listener's handler table.
+        clock: Times sessions.
+        audit: Records logins.
+    """
+
+    def __init__(
+        self,
+        context: RequestContext,
+        *,
+        listener: SaslListener,
+        routes: Mapping[ApiKey, Route],
+        clock: Clock,
+        audit: AuditLog,
+    ) -> None:
+        self._context = context
+        self._routes = routes
+        self._failure_delay_s = listener.failure_delay_ms / 1000
+        self._authenticator = SaslServerAuthenticator(
+            listener, host=context.client_host, clock=clock, audit=audit, handle_api_versions=self._handle_api_versions
+        )
+
+    def intercept(self, frame: memoryview, context: RequestContext) -> PendingRequest | None:
+        """Take over a frame unless it is an ordinary request of a valid session. See `RequestGate.intercept`."""
+        if self._authenticator.admits(frame):
+            return None
+        self._context = context
+        context.continues_after_disconnect = False
+        request = PendingRequest(context)
+        request.handler = self._process(frame if context.owns_frame else bytes(frame), request)
+        return request
+
+    async def _handle_api_versions(self, request: ApiVersionsRequest, version: int) -> ApiVersionsResponse:
+        self._context.api_version = version
+        response: ApiVersionsResponse = await self._routes[ApiKey.API_VERSIONS].handler(request, self._context)
+        return response
+
+    async def _process(self, frame: bytes | memoryview, request: PendingRequest) -> None:
+        authenticator, connection = self._authenticator, request.connection
+        assert connection is not None
+        response: list[Any] = []
+        try:
+            response = await authenticator.receive(frame)
+        except Exception as failure:  # the state is FAILED
+            logger.error("authentication failed reason=%r", type(failure), exc_info=exc_info_if_unexpected(failure))
+        if authenticator.state is State.FAILED:
+            await asyncio.sleep(self._failure_delay_s)
+            connection.stop()
+        request.finish(response)
+        if authenticator.state is State.AUTHENTICATED:
+            assert authenticator.identity is not None
+            connection.complete_login(authenticator.identity.principal)

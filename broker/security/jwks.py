@@ -1,0 +1,158 @@
+"""The identity provider's public keys: a JSON Web Key Set (RFC 7517) from a file or an HTTP endpoint.
+
+The set is reloaded periodically, and when a token names an unknown key. If that fails, the previous keys stay in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import threading
+import time
+import urllib.request
+from concurrent.futures import Future
+from contextlib import suppress
+from http.client import HTTPException
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import jwt
+
+logger = logging.getLogger(__name__)
+
+MAX_JWKS_BYTES = 1024 * 1024
+MAX_KEYS = 1000
+LOAD_TIMEOUT_S = 5.0
+
+
+class JwksError(Exception):
+    """The key set cannot be loaded."""
+
+
+class VerificationKey(NamedTuple):
+    """A public key with its `kid`, `kty` and `alg` parameters."""
+
+    key_id: str | None
+    key_type: str
+    algorithm: str | None
+    public_key: Any
+
+
+class _SameSchemeRedirectHandler(urllib.request.HTTPRedirectHandler):
+    def redirect_request(self, req: urllib.request.Request, *args: Any) -> urllib.request.Request | None:
+        return super().redirect_request(req, *args) if urlsplit(args[-1]).scheme == req.type else None
+
+
+def load_keys(url: str) -> list[VerificationKey]:
+    """Read the public signature keys of a key set, and ignore its other keys. Blocks on the disk or the network.
+
+    Args:
+        url: A file, http or https URL.
+
+    Raises:
+        JwksError: The URL cannot be read or does not hold a key set.
+    """
+    deadline_s, data = time.monotonic() + LOAD_TIMEOUT_S, bytearray()
+    try:
+        with urllib.request.build_opener(_SameSchemeRedirectHandler).open(url, timeout=LOAD_TIMEOUT_S) as response:
+            while chunk := response.read1(MAX_JWKS_BYTES):
+                data += chunk
+                if len(data) > MAX_JWKS_BYTES or time.monotonic() > deadline_s:
+                    raise JwksError("the response is too large or too slow")
+        document = json.loads(data)
+    except OSError as failure:
+        if isinstance(failure, urllib.request.HTTPError):
+            failure.close()
+        raise JwksError(str(failure)) from None
+    except (HTTPException, ValueError, RecursionError) as failure:  # the message may quote a URL with a secret
+        raise JwksError(f"invalid URL or response: {type(failure).__name__}") from None
+    entries = document.get("keys") if isinstance(document, dict) else None
+    if not isinstance(entries, list) or len(entries) > MAX_KEYS:
+        raise JwksError(f"expected a JSON object with a list of up to {MAX_KEYS} keys")
+    keys = []
+    for entry in entries:
+        with suppress(jwt.PyJWTError, ValueError, TypeError, KeyError):
+            if entry["kty"] != "oct" and "d" not in entry and entry.get("use", "sig") == "sig":
+                keys.append(VerificationKey(entry.get("kid"), entry["kty"], entry.get("alg"), jwt.PyJWK(entry).key))
+    return keys
+
+
+class JwksCache:
+    """Keeps a key set up to date while `run` is running.
+
+    Args:
+        url: A file, http or https URL. A file is first read by the constructor.
+        listener: The listener name, for logs.
+        refresh_ms: Interval between reloads.
+        retry_backoff_ms: Delay after a failed reload. It doubles with each further failure.
+        retry_backoff_max_ms: Limit on that delay, and the minimum interval between reloads for unknown keys.
+
+    Raises:
+        JwksError: The URL names a file that cannot be loaded.
+    """
+
+    def __init__(
+        self, url: str, *, listener: str, refresh_ms: int, retry_backoff_ms: int, retry_backoff_max_ms: int
+    ) -> None:
+        self._url = url
+        self._listener = listener
+        self._refresh_s = refresh_ms / 1000
+        self._min_backoff_s = max(retry_backoff_ms, 1) / 1000
+        self._max_backoff_s = max(retry_backoff_max_ms, 1) / 1000
+        self._keys = load_keys(url) if urlsplit(url).scheme == "file" else []
+        self._is_requested = asyncio.Event()
+        self._is_idle = asyncio.Event()  # clear while a reload is requested or running
+        self._next_request_s = 0.0
+
+    async def find(self, key_id: str | None) -> list[VerificationKey]:
+        """Return the keys with an id, or all keys for None. If there is none, reload if the rate limit permits."""
+        if not self._select(key_id):
+            if self._is_idle.is_set() and time.monotonic() >= self._next_request_s:
+                self._next_request_s = time.monotonic() + self._max_backoff_s
+                self._is_idle.clear()
+                self._is_requested.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOAD_TIMEOUT_S):
+                    await self._is_idle.wait()
+        return self._select(key_id)
+
+    def _select(self, key_id: str | None) -> list[VerificationKey]:
+        return [key for key in self._keys if key_id in (None, key.key_id)]
+
+    async def run(self) -> None:
+        """Reload the keys until cancelled."""
+        backoff_s = 0.0
+        while True:
+            self._is_idle.clear()
+            self._is_requested.clear()
+            try:
+                async with asyncio.timeout(LOAD_TIMEOUT_S):
+                    self._keys = await self._load_in_thread()
+            except (JwksError, TimeoutError) as failure:
+                if not backoff_s:
+                    reason = str(failure) or "timed out"
+                    logger.warning("cannot load JWKS, retrying listener=%s reason=%s", self._listener, reason)
+                backoff_s = min(max(2 * backoff_s, self._min_backoff_s), self._max_backoff_s)
+            else:
+                level = logging.INFO if backoff_s else logging.DEBUG
+                logger.log(level, "loaded JWKS listener=%s keys=%d", self._listener, len(self._keys))
+                backoff_s = 0.0
+            self._is_idle.set()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(backoff_s or self._refresh_s):
+                    await self._is_requested.wait()
+
+    def _load_in_thread(self) -> asyncio.Future[list[VerificationKey]]:
+        """Use a daemon thread, because an executor would make shutdown wait for an unresponsive endpoint."""
+        result: Future[list[VerificationKey]] = Future()
+        result.set_running_or_notify_cancel()
+
+        def load() -> None:
+            try:
+                result.set_result(load_keys(self._url))
+            except Exception as failure:  # logged by `run`
+                result.set_exception(failure if isinstance(failure, JwksError) else JwksError(type(failure).__name__))
+
+        threading.Thread(target=load, name="jwks", daemon=True).start()
+        return asyncio.wrap_future(result)

@@ -1,0 +1,271 @@
+"""Builds the SASL listeners from Kafka's config keys and JAAS files, and rejects settings that cannot be honoured."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.credentials import (
+    OAUTHBEARER,
+    PLAIN,
+    CredentialVerifier,
+    ScramCredentials,
+    TokenValidator,
+)
+from odradek.broker.security.jaas import (
+    OAUTHBEARER_LOGIN_MODULE,
+    PLAIN_LOGIN_MODULE,
+    SCRAM_LOGIN_MODULE,
+    JaasEntry,
+    JaasError,
+    parse_jaas_config,
+    parse_jaas_file,
+)
+from odradek.broker.security.sasl import SaslListener
+from odradek.broker.security.scram import SCRAM_MECHANISMS
+from odradek.config.errors import InvalidConfig
+from odradek.config.resolver import ConfigResolver
+from odradek.config.views import ListenerConfig
+
+logger = logging.getLogger(__name__)
+
+JAAS_FILE_KEY = "odradek.sasl.jaas.file"
+SERVER_SECTION = "KafkaServer"
+
+_LOGIN_MODULES = {
+    PLAIN: PLAIN_LOGIN_MODULE,
+    **dict.fromkeys(SCRAM_MECHANISMS, SCRAM_LOGIN_MODULE),
+    OAUTHBEARER: OAUTHBEARER_LOGIN_MODULE,
+}
+_KNOWN_OPTIONS = {
+    PLAIN_LOGIN_MODULE: r"username|password|serviceName|user_.+",
+    SCRAM_LOGIN_MODULE: r"username|password|serviceName|user_.+",
+    OAUTHBEARER_LOGIN_MODULE: r"clientId|clientSecret|scope|serviceName|extension_.+|unsecuredLogin.+"
+    r"|unsecuredValidator(PrincipalClaimName|ScopeClaimName|RequiredScope|AllowableClockSkewMs)",
+}
+"""The options that are honoured, and those that Kafka ignores or uses only to log in to other brokers."""
+
+_PACKAGE = "org.apache.kafka.common.security"
+JWT_HANDLER = f"{_PACKAGE}.oauthbearer.OAuthBearerValidatorCallbackHandler"
+UNSECURED_HANDLER = f"{_PACKAGE}.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
+_HANDLER_KEY = "sasl.server.callback.handler.class"
+_JWKS_URL_KEY = "sasl.oauthbearer.jwks.endpoint.url"
+_SERVER_HANDLERS = {
+    PLAIN: (f"{_PACKAGE}.plain.internals.PlainServerCallbackHandler",),
+    OAUTHBEARER: (JWT_HANDLER, JWT_HANDLER.replace("oauthbearer.", "oauthbearer.secured."), UNSECURED_HANDLER),
+}
+_STANDARD_CLASSES = {
+    "sasl.login.class": (
+        f"{_PACKAGE}.authenticator.DefaultLogin",
+        f"{_PACKAGE}.oauthbearer.internals.OAuthBearerRefreshingLogin",
+    ),
+    "sasl.login.callback.handler.class": (
+        f"{_PACKAGE}.oauthbearer.OAuthBearerLoginCallbackHandler",
+        f"{_PACKAGE}.oauthbearer.secured.OAuthBearerLoginCallbackHandler",
+        f"{_PACKAGE}.oauthbearer.internals.unsecured.OAuthBearerUnsecuredLoginCallbackHandler",
+    ),
+    "sasl.oauthbearer.jwt.validator.class": (
+        f"{_PACKAGE}.oauthbearer.DefaultJwtValidator",
+        f"{_PACKAGE}.oauthbearer.BrokerJwtValidator",
+    ),
+}
+
+
+class SaslListeners(Mapping[str, SaslListener]):
+    """The SASL listeners by name. The constructor reads the JAAS file and JWKS files.
+
+    Args:
+        resolver: The static broker config.
+        listeners: All listeners. Those without SASL are skipped.
+        get_scram_credentials: Returns the current SCRAM credentials.
+        run_in_executor: Runs PBKDF2.
+
+    Raises:
+        InvalidConfig: A setting is invalid or cannot be honoured.
+    """
+
+    def __init__(
+        self,
+        resolver: ConfigResolver,
+        listeners: Iterable[ListenerConfig],
+        *,
+        get_scram_credentials: Callable[[], ScramCredentials],
+        run_in_executor: RunInExecutor,
+    ) -> None:
+        self._resolver = resolver
+        self._create_verifier = partial(
+            CredentialVerifier, get_scram_credentials=get_scram_credentials, run_in_executor=run_in_executor
+        )
+        self._key_refreshers: list[Callable[[], Any]] = []
+        self._listeners: dict[str, SaslListener] = {}
+        for listener in listeners:
+            if listener.protocol.startswith("SASL_"):
+                try:
+                    self._listeners[listener.name] = self._build_listener(listener.name)
+                except InvalidConfig as error:
+                    raise InvalidConfig(f"listener {listener.name}: {error.message}") from None
+
+    def __getitem__(self, name: str) -> SaslListener:
+        return self._listeners[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._listeners)
+
+    def __len__(self) -> int:
+        return len(self._listeners)
+
+    def start(self, tasks: TaskOwner) -> None:
+        """Start loading and refreshing the keys for OAUTHBEARER, in tasks that belong to `tasks`."""
+        for refresh in self._key_refreshers:
+            tasks.spawn("jwks", refresh())
+
+    def _build_listener(self, name: str) -> SaslListener:
+        get = partial(self._resolver.get_for_listener, listener=name)
+        mechanisms = tuple(dict.fromkeys(get("sasl.enabled.mechanisms")))
+        _check_mechanisms(mechanisms)
+        passwords: dict[str, str] = {}
+        token_validator = None
+        for mechanism in mechanisms:
+            _check_classes(partial(get, mechanism=mechanism), mechanism)
+            options = self._read_jaas_options(name, mechanism)
+            users = {key.removeprefix("user_"): value for key, value in options.items() if key.startswith("user_")}
+            if mechanism == PLAIN:
+                passwords = users
+            elif mechanism == OAUTHBEARER:
+                token_validator = self._build_token_validator(name, options)
+            elif users:
+                logger.warning("ignoring user_ options, which only PLAIN has listener=%s mechanism=%s", name, mechanism)
+        return SaslListener(
+            name,
+            self._create_verifier(mechanisms=mechanisms, plain_passwords=passwords, token_validator=token_validator),
+            {mechanism: get("connections.max.reauth.ms", mechanism=mechanism) for mechanism in mechanisms},
+            get("sasl.server.max.receive.size"),
+            get("connection.failed.authentication.delay.ms"),
+        )
+
+    def _read_jaas_options(self, listener: str, mechanism: str) -> dict[str, str]:
+        """Return the options of a mechanism's login module. Of several modules, the first takes precedence."""
+        source = key = f"listener.name.{listener.lower()}.{mechanism.lower()}.sasl.jaas.config"
+        static, login_module = self._resolver.static, _LOGIN_MODULES[mechanism]
+        # As in Kafka, the key needs the mechanism prefix, but not the listener prefix.
+        if (value := static.get(key) or static.get(f"{mechanism.lower()}.sasl.jaas.config")) is not None:
+            try:
+                entries = [parse_jaas_config(value.text)]
+            except JaasError as error:
+                raise InvalidConfig(f"{key} is invalid: {error}") from None
+        else:
+            sections, source = self._jaas_sections, "the JAAS file"
+            entries = sections.get(f"{listener.lower()}.{SERVER_SECTION}", sections.get(SERVER_SECTION, []))
+        options: dict[str, str] = {}
+        for entry in reversed(entries):
+            _check_entry(entry, source)
+            if entry.login_module == login_module:
+                options.update(entry.options)
+        if mechanism == PLAIN and all(entry.login_module != login_module for entry in entries):
+            raise InvalidConfig(f"PLAIN needs {login_module} in {key} or in a JAAS file's {SERVER_SECTION} section")
+        return options
+
+    @cached_property
+    def _jaas_sections(self) -> dict[str, list[JaasEntry]]:
+        path = self._resolver.get(JAAS_FILE_KEY)
+        if not path:
+            return {}
+        try:
+            sections = parse_jaas_file(Path(path).read_text(encoding="utf-8"))
+        except (OSError, JaasError) as error:
+            raise InvalidConfig(f"cannot load the JAAS file {path}: {error}") from None
+        except UnicodeDecodeError:
+            raise InvalidConfig(f"cannot load the JAAS file {path}: it is not UTF-8") from None
+        for name, entries in sections.items():
+            values = (value for entry in entries for value in entry.options.values())
+            if name.endswith(SERVER_SECTION) and any(re.search(r"\$\{.*\}", value) for value in values):
+                raise InvalidConfig(f"the JAAS file {path} refers to a Java system property, which is not supported")
+        return sections
+
+    def _build_token_validator(self, listener: str, options: Mapping[str, str]) -> TokenValidator:
+        from odradek.broker.security.jwks import JwksCache, JwksError  # imported lazily: they load cryptography
+        from odradek.broker.security.oauth import JwtValidator
+
+        get = partial(self._resolver.get_for_listener, listener=listener, mechanism=OAUTHBEARER)
+        url = get(_JWKS_URL_KEY)
+        if get(_HANDLER_KEY) == UNSECURED_HANDLER:
+            if url:
+                raise InvalidConfig(f"{_JWKS_URL_KEY} is set, but {_HANDLER_KEY} accepts unsigned tokens")
+            logger.warning("INSECURE: unsigned tokens let any client log in as any user listener=%s", listener)
+            return _build_unsecured_validator(options)
+        if not url:
+            raise InvalidConfig(
+                f"OAUTHBEARER needs {_JWKS_URL_KEY}; to accept unsigned tokens in development, set "
+                f"listener.name.{listener.lower()}.oauthbearer.{_HANDLER_KEY}={UNSECURED_HANDLER}"
+            )
+        if not url.startswith(("file:", "http://", "https://")):
+            raise InvalidConfig(f"{_JWKS_URL_KEY} must be a file, http or https URL")
+        if any(name.startswith("unsecuredValidator") for name in options):
+            raise InvalidConfig(f"the unsecuredValidator JAAS options cannot be used with {_JWKS_URL_KEY}")
+        try:
+            keys = JwksCache(
+                url,
+                listener=listener,
+                refresh_ms=max(1, get("sasl.oauthbearer.jwks.endpoint.refresh.ms")),
+                retry_backoff_ms=get("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms"),
+                retry_backoff_max_ms=get("sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms"),
+            )
+        except JwksError as error:
+            raise InvalidConfig(f"cannot load {_JWKS_URL_KEY}: {error}") from None
+        self._key_refreshers.append(keys.run)
+        issuer, audiences = get("sasl.oauthbearer.expected.issuer"), get("sasl.oauthbearer.expected.audience")
+        if not issuer or not audiences:
+            logger.warning("sasl.oauthbearer.expected.issuer or .audience is not set listener=%s", listener)
+        return JwtValidator(
+            keys,
+            issuer=issuer or None,
+            audiences=tuple(audiences or ()),
+            clock_skew_s=get("sasl.oauthbearer.clock.skew.seconds"),
+            subject_claim=get("sasl.oauthbearer.sub.claim.name"),
+        )
+
+
+def _build_unsecured_validator(options: Mapping[str, str]) -> TokenValidator:
+    from odradek.broker.security.oauth import UnsecuredJwtValidator
+
+    clock_skew_ms = options.get("unsecuredValidatorAllowableClockSkewMs", "").strip() or "0"
+    if not clock_skew_ms.isdecimal():
+        raise InvalidConfig("the JAAS option unsecuredValidatorAllowableClockSkewMs must be a non-negative integer")
+    return UnsecuredJwtValidator(
+        subject_claim=options.get("unsecuredValidatorPrincipalClaimName", "").strip() or "sub",
+        scope_claim=options.get("unsecuredValidatorScopeClaimName", "").strip() or "scope",
+        required_scopes=options.get("unsecuredValidatorRequiredScope", "").split(),
+        clock_skew_s=int(clock_skew_ms) / 1000,
+    )
+
+
+def _check_mechanisms(mechanisms: tuple[str, ...]) -> None:
+    advice = f"set sasl.enabled.mechanisms to one or more of {', '.join(_LOGIN_MODULES)}"
+    if not mechanisms:
+        raise InvalidConfig(f"no SASL mechanism is enabled; {advice}")
+    if "GSSAPI" in mechanisms:
+        raise InvalidConfig(f"GSSAPI (Kerberos), the default SASL mechanism, is not supported; {advice}")
+    for mechanism in mechanisms:
+        if mechanism not in _LOGIN_MODULES:
+            raise InvalidConfig(f"the SASL mechanism {mechanism} is not supported; {advice}")
+
+
+def _check_classes(get: Callable[[str], Any], mechanism: str) -> None:
+    for key, classes in {_HANDLER_KEY: _SERVER_HANDLERS.get(mechanism, ()), **_STANDARD_CLASSES}.items():
+        if (name := get(key)) and name not in classes:
+            raise InvalidConfig(f"{key}={name} is not supported for {mechanism}: Java classes cannot be loaded")
+
+
+def _check_entry(entry: JaasEntry, source: str) -> None:
+    known_options = _KNOWN_OPTIONS.get(entry.login_module)
+    if known_options is None:
+        raise InvalidConfig(f"the login module {entry.login_module} in {source} is not supported")
+    for name in entry.options:
+        if not re.fullmatch(known_options, name):
+            raise InvalidConfig(f"the option {name!r} of {entry.login_module} in {source} is not supported")
