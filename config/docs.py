@@ -27,7 +27,7 @@ from odradek.config.builders import (
 )
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
-from odradek.config.keys.security import AUTHORIZER_KEYS
+from odradek.config.keys.security import AUTHORIZER_KEYS, SASL_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.sources import SourcedValue
 from odradek.config.views import build_log_config
@@ -128,6 +128,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         ("broker", name)
         for name in (
             *AUTHORIZER_KEYS,
+            *SASL_KEYS,
             "broker.id",
             "config.providers",
             "log.dirs",

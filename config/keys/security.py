@@ -31,6 +31,27 @@ _DEFAULT_PRINCIPAL_BUILDER = "org.apache.kafka.common.security.authenticator.Def
 AUTHORIZER_KEYS = frozenset({"super.users", "allow.everyone.if.no.acl.found"})
 """In Kafka these belong to the authorizer plugin, so DescribeConfigs treats them as unknown keys."""
 
+SASL_KEYS = frozenset(
+    {
+        "connection.failed.authentication.delay.ms",
+        "connections.max.reauth.ms",
+        "odradek.sasl.jaas.file",
+        "sasl.enabled.mechanisms",
+        "sasl.jaas.config",
+        "sasl.oauthbearer.clock.skew.seconds",
+        "sasl.oauthbearer.expected.audience",
+        "sasl.oauthbearer.expected.issuer",
+        "sasl.oauthbearer.jwks.endpoint.refresh.ms",
+        "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
+        "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
+        "sasl.oauthbearer.jwks.endpoint.url",
+        "sasl.oauthbearer.sub.claim.name",
+        "sasl.server.callback.handler.class",
+        "sasl.server.max.receive.size",
+    }
+)
+"""The keys that configure SASL listeners. They are read at startup."""
+
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "authorizer.class.name",
@@ -208,7 +229,8 @@ KEYS: tuple[ConfigKey, ...] = (
         ("GSSAPI",),
         ListOf(),
         MEDIUM,
-        "SASL mechanisms offered to clients.",
+        "SASL mechanisms offered to clients: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER. GSSAPI is not "
+        "supported, so a SASL listener needs this key.",
         PER_BROKER,
     ),
     broker_key(
@@ -229,7 +251,13 @@ KEYS: tuple[ConfigKey, ...] = (
         "SASL mechanism for connections to controllers.",
     ),
     broker_key(
-        "sasl.jaas.config", PASSWORD, None, None, MEDIUM, "Login module and its options, in JAAS syntax.", PER_BROKER
+        "sasl.jaas.config",
+        PASSWORD,
+        None,
+        None,
+        MEDIUM,
+        "Login module and its options, in JAAS syntax. It needs the prefix `listener.name.<listener>.<mechanism>.`.",
+        PER_BROKER,
     ),
     broker_key(
         "sasl.client.callback.handler.class",
@@ -245,7 +273,7 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         None,
         MEDIUM,
-        "SASL server callback handler class.",
+        "Selects Kafka's JWT or unsecured validator for OAUTHBEARER. A custom class stops startup.",
     ),
     broker_key("sasl.login.callback.handler.class", CLASS, None, None, MEDIUM, "SASL login callback handler class."),
     broker_key("sasl.login.class", CLASS, None, None, MEDIUM, "Class that performs the login."),
@@ -295,9 +323,7 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "sasl.login.retry.backoff.max.ms", LONG, 10_000, None, LOW, "Maximum backoff before retrying a failed login."
     ),
-    broker_key(
-        "sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Maximum size of a SASL message from a client."
-    ),
+    broker_key("sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Maximum size of a request before login."),
     broker_key(
         "sasl.kerberos.kinit.cmd", STRING, "/usr/bin/kinit", None, MEDIUM, "Path of the kinit command.", PER_BROKER
     ),
