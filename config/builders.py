@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from odradek.config.errors import InvalidConfig, invalid_value
-from odradek.config.keys import GROUP_KEYS
+from odradek.config.keys import BROKER_KEYS, GROUP_KEYS, LISTENER_PREFIX
 from odradek.config.keys.coordinator import ASSIGNORS_BY_CLASS
 from odradek.config.listeners import parse_listeners, resolvable_host_name, resolve_inter_broker_listener_name
 from odradek.config.resolver import ConfigResolver
@@ -24,6 +25,7 @@ from odradek.config.views import (
     ConnectionLimits,
     ConsumerGroupConfig,
     GroupCoordinatorConfig,
+    ListenerConfig,
     ListenerLimits,
     LogManagerConfig,
     MetricsConfig,
@@ -63,6 +65,17 @@ def build_network_config(
         authentication_timeout_ms=get("odradek.authentication.timeout.ms"),
         limits=build_connection_limits(resolver),
     )
+
+
+def build_tls_config(resolver: ConfigResolver, listener: ListenerConfig) -> dict[str, Any]:
+    """Return a listener's ssl.* values by key, without the listener prefix.
+
+    On a SASL_SSL listener, ssl.client.auth counts only if it has the prefix (KIP-684).
+    """
+    config = {key: resolver.get_for_listener(key, listener.name) for key in BROKER_KEYS if key.startswith("ssl.")}
+    if listener.protocol != "SSL" and not resolver.is_set(f"{LISTENER_PREFIX}{listener.name.lower()}.ssl.client.auth"):
+        config["ssl.client.auth"] = "none"
+    return config
 
 
 def build_connection_limits(resolver: ConfigResolver) -> ConnectionLimits:

@@ -129,6 +129,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         for name in (
             *AUTHORIZER_KEYS,
             *SASL_KEYS,
+            *(name for name in BROKER_KEYS if name.startswith(("ssl.", "odradek.ssl."))),
             "broker.id",
             "config.providers",
             "log.dirs",

@@ -24,7 +24,7 @@ from odradek.config.errors import invalid_value
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 
-SUPPORTED_PROTOCOLS = ("PLAINTEXT", "SASL_PLAINTEXT")
+SUPPORTED_PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 LOOPBACK_NAME = "localhost"
 """Host that a wildcard controller listener advertises if the local host name does not resolve.
 

@@ -190,6 +190,11 @@ class ListenerConfig(NamedTuple):
     advertised_host: str
     advertised_port: int
 
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the protocol is SSL or SASL_SSL."""
+        return self.protocol.endswith("SSL")
+
 
 class ListenerLimits(NamedTuple):
     """Per-listener limits on open connections and on new connections per second."""

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import mmap
-import socket
 from collections.abc import Callable, Coroutine
 from dataclasses import fields
 from operator import attrgetter
@@ -32,6 +31,7 @@ from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
+from odradek.broker.network.transport import Transport
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
 from odradek.protocol.errors import ProtocolError
@@ -222,7 +222,7 @@ class Connection:
         "_reserved_at",
         "_resources",
         "_resources_after_login",
-        "_socket",
+        "_transport",
         "_unmute_timer",
         "client_host",
         "closed",
@@ -240,7 +240,7 @@ class Connection:
     def __init__(
         self,
         resources: ConnectionResources,
-        sock: socket.socket,
+        transport: Transport,
         listener: ListenerConfig,
         client_host: str,
         connection_id: int,
@@ -248,12 +248,12 @@ class Connection:
         self._resources = self._resources_after_login = resources
         self._gate: RequestGate | None = None
         self._login_timer: asyncio.TimerHandle | None = None  # set until the client has authenticated
-        self._socket = sock
+        self._transport = transport
         self.listener = listener
         self.client_host = client_host
         self.id = connection_id
         self.context = RequestContext(connection_id, listener, client_host)
-        self.send_queue = SendQueue(sock, resources.page_loader)
+        self.send_queue = SendQueue(transport, resources.page_loader)
         self.recv_buffer = _EMPTY  # received but not yet processed
         self._buffered_bytes = 0  # size of the allocation that `recv_buffer` is a view of
         self._is_buffer_full = False
@@ -299,6 +299,10 @@ class Connection:
         self._set_recv_buffer(_EMPTY)
         self._resources = self._resources_after_login
         self._set_recv_buffer(buffered)
+
+    def get_request_memory(self) -> RequestMemory:
+        """Return the memory that received bytes count towards, which changes at login."""
+        return self._resources.request_memory
 
     def is_busy(self) -> bool:
         """Return True if a request is pending, a response is unsent, or the connection is muted."""
@@ -350,10 +354,7 @@ class Connection:
         if enabled is self._is_reading or self.closed:
             return
         self._is_reading = enabled
-        if enabled:
-            self._resources.loop.add_reader(self._socket, self._on_readable)
-        else:
-            self._resources.loop.remove_reader(self._socket)
+        self._transport.set_reader(self._on_readable if enabled else None)
 
     def _on_readable(self) -> None:
         if self._is_resume_scheduled:
@@ -372,7 +373,7 @@ class Connection:
         else:
             target = shared_buffer[buffered_bytes:] if buffered_bytes else shared_buffer
         try:
-            received_bytes = self._socket.recv_into(target)
+            received_bytes = self._transport.recv_into(target)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
@@ -628,13 +629,13 @@ class Connection:
             return False
         self._set_reading(False)
         if status is SendStatus.SOCKET_FULL:
-            self._resources.loop.add_writer(self._socket, self._on_writable)
+            self._resources.loop.add_writer(self._transport.socket, self._on_writable)
         else:
             self._page_load_task = self._resources.tasks.spawn(f"load-{self.id}", self._load_cold_region())
         return False
 
     def _on_writable(self) -> None:
-        self._resources.loop.remove_writer(self._socket)
+        self._resources.loop.remove_writer(self._transport.socket)
         self.last_active = self._resources.loop.time()
         if self._flush():
             self._resume()
@@ -664,10 +665,8 @@ class Connection:
         if self.closed:
             return
         self.closed = True
-        loop = self._resources.loop
-        loop.remove_reader(self._socket)
-        loop.remove_writer(self._socket)
-        self._socket.close()
+        self._resources.loop.remove_writer(self._transport.socket)
+        self._transport.close()
         self.send_queue.clear()
         self._resources.response_memory.update(self, 0)
         if not (self.pending and self.pending[-1].survives_disconnect):  # such a handler still uses its frame

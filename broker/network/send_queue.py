@@ -1,6 +1,6 @@
-"""A connection's ordered queue of unsent bytes and file regions. This is the only caller of sendfile.
+"""A connection's ordered queue of unsent bytes and file regions. It is the only writer to the transport.
 
-A region is a byte range of a log segment. File regions are sent from the page cache with `os.sendfile`. Memory regions
+A region is a byte range of a log segment. File regions are sent from the page cache with sendfile. Memory regions
 already hold their data and are sent as bytes. Small cached file regions are copied and coalesced with adjacent buffers.
 If a file ends before its region does, the connection must close, because the response's size prefix has already been
 sent. A region keeps its file open until it is released, which happens after sending or when the queue is cleared.
@@ -14,7 +14,6 @@ prefetching.
 from __future__ import annotations
 
 import os
-import socket
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum
@@ -24,6 +23,7 @@ from typing import Any, Final
 from odradek._platform import MSG_MORE, is_resident, read_resident
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.network.transport import Transport
 from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, read_ahead_end
 from odradek.storage.errors import DiskBusy
 from odradek.storage.segment.region import FileRegion, MemoryRegion
@@ -73,12 +73,12 @@ class SendQueue:
         "_prefetch_ends",
         "_region_cached_bytes",
         "_region_sent_bytes",
-        "_socket",
+        "_transport",
         "size_bytes",
     )
 
-    def __init__(self, sock: socket.socket, page_loader: PageCacheLoader) -> None:
-        self._socket = sock
+    def __init__(self, transport: Transport, page_loader: PageCacheLoader) -> None:
+        self._transport = transport
         self._page_loader = page_loader
         self._prefetch_ends: dict[int, int] | None = None  # file descriptor -> end of the prefetched range
         self._items: deque[Any] = deque()
@@ -111,7 +111,7 @@ class SendQueue:
                 elif len(item) <= MAX_COALESCE_BYTES:
                     copied_size += len(item)
             self._memory_bytes = size + min(copied_size, MAX_GATHER_BYTES) + ITEM_OVERHEAD_BYTES * len(self._items)
-        return self._memory_bytes
+        return self._memory_bytes + self._transport.unsent_bytes
 
     def has_file_regions(self) -> bool:
         """Return whether the queue keeps any file open."""
@@ -155,8 +155,9 @@ class SendQueue:
         if not iovecs:
             return False
         flags = MSG_MORE if len(iovecs) < len(items) else 0
-        sock = self._socket
-        self._discard_sent_bytes(sock.send(iovecs[0], flags) if len(iovecs) == 1 else sock.sendmsg(iovecs, (), flags))
+        transport = self._transport
+        sent = transport.send(iovecs[0], flags) if len(iovecs) == 1 else transport.sendmsg(iovecs, (), flags)
+        self._discard_sent_bytes(sent)
         return True
 
     def _try_copy(self, region: object) -> bytearray | None:
@@ -201,10 +202,10 @@ class SendQueue:
         file = region.queued_file if isinstance(region, FileRegion) else None
         # On an isolated disk, sendfile is safe only if no write holds the inode lock and the cache probes work.
         if file is None or (file.queue.is_idle(file) and read_resident(file.fd, position, 1) is not None):
-            sent = os.sendfile(self._socket.fileno(), region.fd, position, chunk_size)
+            sent = self._transport.sendfile(region.fd, position, chunk_size)
         else:
             try:
-                sent = self._socket.send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
+                sent = self._transport.send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
             except DiskBusy:
                 return False
         if not sent:

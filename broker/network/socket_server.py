@@ -10,12 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
+from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
@@ -24,6 +25,9 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.limits import ResourceLimit
+
+if TYPE_CHECKING:
+    from odradek.broker.network.tls_transport import TlsAcceptor
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +57,7 @@ class SocketServer:
         resource_limits: Limits on memory and file descriptors. None disables them.
         first_reserved_fd: Reject a connection whose socket descriptor is at least this number, so that descriptors
             remain for log segments.
+        tls_acceptor: Creates the transports of TLS listeners. Required if there are any.
     """
 
     def __init__(
@@ -64,7 +69,9 @@ class SocketServer:
         rate_quotas: ConnectionRateQuotas,
         resource_limits: ResourceLimits | None = None,
         first_reserved_fd: int = sys.maxsize,
+        tls_acceptor: TlsAcceptor | None = None,
     ) -> None:
+        self._tls_acceptor = tls_acceptor
         self._config = config
         self._resource_limits = resource_limits or ResourceLimits()
         self._request_memory = RequestMemory(self._resource_limits.requests)
@@ -246,7 +253,14 @@ class SocketServer:
         with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
             client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._accepted_count += 1
-        connection = Connection(self._resources[listener.name], client_socket, listener, host, self._accepted_count)
+        tls = None
+        if listener.uses_tls:
+            assert self._tls_acceptor is not None
+            tls = self._tls_acceptor.create_transport(client_socket, self._login_memory)
+        transport = tls or PlaintextTransport(client_socket)
+        connection = Connection(self._resources[listener.name], transport, listener, host, self._accepted_count)
+        if tls is not None:
+            tls.start_handshake(connection, self._tasks)
         connection.context.client_port = address[1]
         if listener.name in self._logins:
             policy, resources = self._logins[listener.name]

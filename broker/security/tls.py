@@ -33,24 +33,6 @@ _JAVA_SETTINGS: dict[str, tuple[str, ...]] = {
     "ssl.endpoint.identification.algorithm": ("https",),
 }
 
-CONTEXT_KEYS = (
-    *_JAVA_SETTINGS,
-    "ssl.cipher.suites",
-    "ssl.client.auth",
-    "ssl.enabled.protocols",
-    "ssl.key.password",
-    "ssl.keystore.certificate.chain",
-    "ssl.keystore.key",
-    "ssl.keystore.location",
-    "ssl.keystore.password",
-    "ssl.keystore.type",
-    "ssl.truststore.certificates",
-    "ssl.truststore.location",
-    "ssl.truststore.password",
-    "ssl.truststore.type",
-)
-"""The settings on which a context depends."""
-
 _VERSIONS = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
 _VERIFY_MODES = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 _TLS13_SUITES = ("TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_128_GCM_SHA256")  # OpenSSL's order
@@ -93,7 +75,7 @@ class TlsContext(ssl.SSLContext):
 
 
 def create_server_context(config: Mapping[str, Any]) -> TlsContext:
-    """Create the context of a TLS server. It supports neither renegotiation nor session resumption.
+    """Create the context of a TLS server. It refuses renegotiation and issues no session tickets.
 
     Args:
         config: The ssl.* settings. A keystore is required, and ssl.client.auth requires a truststore.
@@ -160,6 +142,8 @@ def describe_error(error: OSError) -> str:
     """Return the cause of a TLS or socket error as a short phrase, without OpenSSL's source locations."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
+    if isinstance(error, TimeoutError):
+        return "timed out"
     reason: str | None = getattr(error, "reason", None)
     return reason.lower().replace("_", " ") if reason else error.strerror or type(error).__name__
 

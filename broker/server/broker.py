@@ -285,6 +285,8 @@ class Broker:
         try:
             runtime.controller.load()
             self._config_publisher.apply(runtime.image())
+            if self._network.tls_listeners is not None:  # dynamic configs may replace the static stores
+                await self._network.tls_listeners.load()
             storage.metadata_dir.persist_meta_properties()
         except BaseException:
             await self._close_metadata()  # the lifecycle does not stop a step that failed to start
@@ -391,6 +393,9 @@ class Broker:
             create_dispatcher(controller_routes) if controller_names else None,
             logins,
         )
+        reload_interval_ms = runtime.static_resolver.get("odradek.ssl.reload.interval.ms")
+        if network.tls_listeners is not None and reload_interval_ms:
+            runtime.scheduler.schedule_periodic("certificates", reload_interval_ms, network.tls_listeners.reload)
         runtime.scheduler.schedule_periodic("limits", LIMIT_CHECK_INTERVAL_MS, self._check_limits)
         runtime.scheduler.schedule_periodic(
             "usage", LIMIT_CHECK_INTERVAL_MS, self._coordinators.update_usage, initial_delay_ms=0

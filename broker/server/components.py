@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache, random_session_id
 from odradek.broker.api.telemetry.store import ClientMetricsStore
@@ -60,7 +61,7 @@ from odradek.config.builders import (
     build_resource_limits,
 )
 from odradek.config.resolver import ConfigResolver
-from odradek.config.views import build_log_config
+from odradek.config.views import NetworkConfig, build_log_config
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.log_dir import LogDir
@@ -73,6 +74,9 @@ from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import StorageStats
+
+if TYPE_CHECKING:
+    from odradek.broker.network.tls_transport import TlsAcceptor
 
 logger = logging.getLogger(__name__)
 
@@ -339,6 +343,8 @@ class NetworkComponents:
             build_quota_config(runtime.static_resolver), config, runtime.clock.monotonic_ns, runtime.tasks
         )
         read_ahead_bytes = build_log_config(runtime.static_resolver, {}).read_ahead_max_bytes
+        tls_acceptor = _create_tls_acceptor(runtime, config)
+        self.tls_listeners = None if tls_acceptor is None else tls_acceptor.listeners
         self.socket_server = SocketServer(
             config,
             runtime.scheduler,
@@ -352,4 +358,26 @@ class NetworkComponents:
             rate_quotas=self.quotas.connections,
             resource_limits=runtime.limits,
             first_reserved_fd=first_reserved_fd(open_files_limit),
+            tls_acceptor=tls_acceptor,
         )
+
+
+def _create_tls_acceptor(runtime: RuntimeComponents, config: NetworkConfig) -> TlsAcceptor | None:
+    """Return None, without importing the TLS libraries, if no listener uses TLS."""
+    listeners = [listener for listener in config.listeners + config.controller_listeners if listener.uses_tls]
+    if not listeners:
+        return None
+    from odradek.broker.network.tls_transport import TlsAcceptor
+    from odradek.broker.security.tls_listeners import TlsListeners
+
+    return TlsAcceptor(
+        listeners=TlsListeners(
+            listeners,
+            lambda: runtime.dynamic_config.resolver(runtime.image()),
+            partial(runtime.executors.run_io, "keystores"),
+        ),
+        audit=runtime.audit,
+        run_in_executor=partial(runtime.executors.run_io, "handshakes"),
+        timeout_ms=config.authentication_timeout_ms,
+        failure_delay_ms=runtime.static_resolver.get("connection.failed.authentication.delay.ms"),
+    )

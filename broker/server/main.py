@@ -24,13 +24,14 @@ from odradek.broker.runtime.gc_tuning import (
     gc_disabled,
 )
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
+from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.errors import StorageError
 
-STARTUP_ERRORS = (StorageError, MetadataError, OSError)
+STARTUP_ERRORS = (StorageError, MetadataError, InvalidSslConfig, OSError)
 """Expected startup errors, which do not indicate a bug."""
 
 DUPLICATE_SIGNAL_WINDOW_S = 1.0

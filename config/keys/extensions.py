@@ -71,6 +71,14 @@ KEYS: tuple[ConfigKey, ...] = (
         "cluster metadata uses one of them.",
     ),
     broker_key(
+        "odradek.ssl.reload.interval.ms",
+        INT,
+        10_000,
+        Range(0),
+        LOW,
+        "Interval between checks for changed keystore and truststore files, which are then reloaded. 0 disables them.",
+    ),
+    broker_key(
         "odradek.socket.stall.timeout.ms",
         INT,
         30_000,

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
+from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner
 from tests.support.partition_host import LISTENER
 
@@ -24,7 +25,7 @@ class SocketPeer:
         self.socket, server_socket = socket.socketpair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
-        self.connection = Connection(resources, server_socket, LISTENER, "127.0.0.1", 1)
+        self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, "127.0.0.1", 1)
         self.connection.start()
         self.unsent = bytearray()
         self.responses: list[bytes] = []  # complete frames, without the size prefix

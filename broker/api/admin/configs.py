@@ -30,6 +30,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
 from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
@@ -38,6 +39,7 @@ from odradek.broker.metadata.controller.configs import (
     ConfigChange,
     ResourceChange,
     check_well_formed,
+    preview_changes,
 )
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest, MetadataError, UnknownTopicOrPartition
@@ -61,6 +63,7 @@ from odradek.broker.security.acl import (
     TOPIC_DESCRIBE_CONFIGS,
     Permission,
 )
+from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.config.definition import AlterConfigOpType
 from odradek.config.describe import (
     TYPE_UNKNOWN,
@@ -94,6 +97,9 @@ from odradek.protocol.messages.list_config_resources import (
     ListConfigResourcesRequest,
     ListConfigResourcesResponse,
 )
+
+if TYPE_CHECKING:
+    from odradek.broker.security.tls_listeners import TlsListeners
 
 BROKER_LOGGER_RESOURCE = 8
 
@@ -292,9 +298,11 @@ class AlterConfigsApi:
     Args:
         controller: Validates metadata changes and commits them to the metadata log.
         node_id: This broker's id. Log level changes for another node are rejected.
+        tls_listeners: Checks and loads the stores that this broker's configs name. None if no listener uses TLS.
     """
 
-    def __init__(self, controller: Controller, node_id: int) -> None:
+    def __init__(self, controller: Controller, node_id: int, tls_listeners: TlsListeners | None = None) -> None:
+        self._tls_listeners = tls_listeners
         self._controller = controller
         self._node_id = node_id
 
@@ -391,9 +399,7 @@ class AlterConfigsApi:
             resource_change for resource_change in resource_changes if not _is_logger_change(resource_change)
         ]
         try:
-            controller_results = iter(
-                await self._controller.alter_configs(persistent_changes, validate_only=validate_only)
-            )
+            controller_results = iter(await self._persist(persistent_changes, validate_only=validate_only))
         except MetadataError as exc:
             return await collect(
                 AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes
@@ -406,6 +412,27 @@ class AlterConfigsApi:
             else next(controller_results)
             for resource_change in resource_changes
         )
+
+    async def _persist(self, changes: Sequence[ResourceChange], *, validate_only: bool) -> list[AlterConfigResult]:
+        """Pass the changes to the controller, except one that a TLS listener rejects. Then reload the stores."""
+        tls_listeners, resource = self._tls_listeners, (BROKER_RESOURCE, str(self._node_id))
+        own_changes = [change for change in changes if change.resource == resource] if tls_listeners else []
+        if tls_listeners is None or len(own_changes) != 1:  # the controller rejects duplicates
+            return await self._controller.alter_configs(changes, validate_only=validate_only)
+        (change,) = own_changes
+        if (await self._controller.alter_configs(own_changes, validate_only=True))[0].error is None:
+            values = preview_changes(change, self._controller.image.configs.get(resource, {}))
+            try:
+                await tls_listeners.validate(values, [each.name for each in change.changes])
+            except InvalidSslConfig as error:
+                others = [other for other in changes if other is not change]
+                results = await self._controller.alter_configs(others, validate_only=validate_only)
+                results.insert(changes.index(change), AlterConfigResult(resource, InvalidRequest(str(error))))
+                return results
+        results = await self._controller.alter_configs(changes, validate_only=validate_only)
+        if not validate_only:
+            await tls_listeners.reload()
+        return results
 
     def _alter_loggers(self, resource_change: ResourceChange, *, validate_only: bool) -> MetadataError | None:
         """Apply log level changes atomically. Return the validation error, or None on success."""

@@ -138,6 +138,11 @@ def plan_alter_configs(
     return ControllerResult(records, results)
 
 
+def preview_changes(resource_change: ResourceChange, current: Mapping[str, str]) -> dict[str, str]:
+    """Return a broker's dynamic configs after a change that has passed validation."""
+    return _apply_changes(resource_change, current, find_broker_key, _NOT_A_LIST_TEMPLATE)
+
+
 def validate_new_topic_configs(configs: Iterable[tuple[str, str | None]], resolver: ConfigResolver) -> dict[str, str]:
     """Return a new topic's overrides in their stored form, or raise InvalidConfiguration."""
     try:

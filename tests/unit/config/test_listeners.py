@@ -129,8 +129,8 @@ def test_malformed_endpoint_is_rejected(text):
 
 
 def test_unsupported_security_protocol_is_rejected():
-    message = validation_error(listeners="SSL://127.0.0.1:9092")
-    assert "SSL" in message and "PLAINTEXT" in message
+    message = validation_error(listeners="MINE://127.0.0.1:9092", listener_security_protocol_map="MINE:QUIC")
+    assert "QUIC" in message and "PLAINTEXT" in message
 
 
 def test_listener_without_security_protocol_is_rejected():

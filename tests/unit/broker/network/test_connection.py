@@ -26,6 +26,7 @@ from odradek.broker.network.connection import (
 from odradek.broker.network.memory import POOLED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS
+from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
 
@@ -158,7 +159,7 @@ class Peer:
         self.page_loader = FakePageLoader()
         self.closed: list[Connection] = []
         self.shared = ConnectionResources(self.echo, self.tasks, max_frame_bytes, self.page_loader, self.closed.append)
-        self.connection = Connection(self.shared, server_socket, LISTENER, "127.0.0.1", 1)
+        self.connection = Connection(self.shared, PlaintextTransport(server_socket), LISTENER, "127.0.0.1", 1)
         self.connection.start()
         self.loop = asyncio.get_running_loop()
 
@@ -226,7 +227,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
         for number, payload in enumerate(payloads):
             client, server = map(stack.enter_context, socket.socketpair())
             client.sendall(frame(payload))
-            connection = Connection(peer.shared, server, LISTENER, "127.0.0.1", number)
+            connection = Connection(peer.shared, PlaintextTransport(server), LISTENER, "127.0.0.1", number)
             stack.callback(connection.close)
             connection.start()
         await peer.wait_until(lambda: len(peer.echo.seen) == len(payloads))
@@ -513,7 +514,7 @@ async def test_stopping_connection_is_not_muted(peer: Peer) -> None:
 
 
 async def test_response_survives_partial_send(peer: Peer) -> None:
-    peer.connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    peer.connection._transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     large = frame(bytes(100_000))
     await peer.send(large)
     await peer.wait_until(lambda: bool(peer.echo.seen))

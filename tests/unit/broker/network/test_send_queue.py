@@ -19,6 +19,7 @@ from odradek.broker.network.send_queue import (
     SendQueue,
     SendStatus,
 )
+from odradek.broker.network.transport import PlaintextTransport
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 from tests.support.prerequisites import skip_if_in_memory
@@ -70,9 +71,9 @@ class PrefetchHarness:
         self.page_loader = FakePageLoader(max_prefetch_bytes)
         self.client_socket, self.server_socket = socket.socketpair()
         self.server_socket.setblocking(False)
-        self.send_queue = SendQueue(self.server_socket, self.page_loader)
+        self.send_queue = SendQueue(PlaintextTransport(self.server_socket), self.page_loader)
         monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", self._is_resident)
-        monkeypatch.setattr("odradek.broker.network.send_queue.os.sendfile", lambda out, fd, position, size: size)
+        monkeypatch.setattr("odradek.broker.network.transport.os.sendfile", lambda out, fd, position, size: size)
 
     def _is_resident(self, fd: int, position: int, size: int) -> bool:
         self.residency_checks += 1
@@ -186,7 +187,7 @@ def test_memory_region_skips_residency_check(harness: PrefetchHarness) -> None:
 def test_memory_regions_are_sent_in_order() -> None:
     client_socket, server_socket = socket.socketpair()
     server_socket.setblocking(False)
-    send_queue = SendQueue(server_socket, FakePageLoader(0))
+    send_queue = SendQueue(PlaintextTransport(server_socket), FakePageLoader(0))
     send_queue.add([b"head", MemoryRegion(b"newest batches", 100), b"", MemoryRegion(b"", 0), b"tail"])
     assert send_queue.size_bytes == 22
     assert send_queue.flush() is SendStatus.DRAINED
@@ -208,14 +209,14 @@ class SendfileSpy:
         self.file = fs.open(str(path))
         self.sendfile_calls = 0
         self.client_socket, self.server_socket = socket.socketpair()
-        self.send_queue = SendQueue(self.server_socket, FakePageLoader(4 * MIB))
+        self.send_queue = SendQueue(PlaintextTransport(self.server_socket), FakePageLoader(4 * MIB))
         sendfile = os.sendfile
 
         def counted(*args: int) -> int:
             self.sendfile_calls += 1
             return sendfile(*args)
 
-        monkeypatch.setattr("odradek.broker.network.send_queue.os.sendfile", counted)
+        monkeypatch.setattr("odradek.broker.network.transport.os.sendfile", counted)
 
     def region(self, position: int, size: int) -> FileRegion:
         return FileRegion(self.file, position, size)

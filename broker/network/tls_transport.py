@@ -1,0 +1,389 @@
+"""The transport of SSL and SASL_SSL listeners (docs/design/adr/0024-tls.md). Imported only if there is one.
+
+OpenSSL never touches the socket. It receives one complete record at a time and returns one at a time, through memory
+buffers. This bounds the work of each call and keeps the buffers small, while a system call still moves many records.
+Handshakes run in an executor, and records are encrypted and decrypted on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from odradek import _platform
+from odradek.broker.network.connection import Connection
+from odradek.broker.network.memory import RequestMemory
+from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.principal import NoMatchingRule
+from odradek.broker.security.tls import describe_error
+from odradek.broker.security.tls_listeners import TlsListener, TlsListeners
+
+RECORD_HEADER_BYTES = 5
+MAX_PLAINTEXT_BYTES = 16 * 1024
+MAX_RECORD_BYTES = RECORD_HEADER_BYTES + MAX_PLAINTEXT_BYTES + 2048
+CHUNK_BYTES = 256 * 1024
+"""The most that one call receives or encrypts, which takes about one time slice."""
+MAX_RECORDS_PER_READ = 64
+MAX_CONTROL_RECORDS = 32
+"""By how many the records without data (key updates, renegotiation attempts) may outnumber those with data."""
+MAX_HANDSHAKE_BYTES = 64 * 1024
+MAX_HANDSHAKES = 1024
+"""Number of handshakes that may hold OpenSSL state. Another one aborts the oldest, whose client has stalled."""
+
+_HANDSHAKE_RECORD_TYPE = 22
+_EMPTY = memoryview(b"")
+
+
+class TlsAcceptor:
+    """Creates TLS transports, and holds what they share.
+
+    Args:
+        listeners: The contexts of the TLS listeners.
+        audit: Records logins with certificates and failed handshakes.
+        run_in_executor: Runs the steps of handshakes.
+        timeout_ms: Time allowed for a handshake.
+        failure_delay_ms: Time between a failed handshake and the close, in which the client can read the alert.
+    """
+
+    def __init__(
+        self,
+        *,
+        listeners: TlsListeners,
+        audit: AuditLog,
+        run_in_executor: RunInExecutor,
+        timeout_ms: int,
+        failure_delay_ms: int,
+    ) -> None:
+        self.listeners = listeners
+        self.audit = audit
+        self.run_in_executor = run_in_executor
+        self.timeout_ms = timeout_ms
+        self.failure_delay_ms = failure_delay_ms
+        self.buffer = memoryview(bytearray(MAX_RECORD_BYTES + CHUNK_BYTES))
+        # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
+        self.first_steps = asyncio.Semaphore(min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1))
+        self.handshakes: dict[TlsTransport, asyncio.Timeout] = {}  # those with OpenSSL state, oldest first
+
+    def create_transport(self, sock: socket.socket, memory: RequestMemory) -> TlsTransport:
+        """Return the transport of an accepted socket. `memory` accounts for the handshake's received bytes."""
+        return TlsTransport(self, sock, memory)
+
+
+class TlsTransport:
+    """The server side of a TLS connection, which implements `Transport`."""
+
+    _ssl: ssl.SSLObject  # created by the first step of the handshake
+
+    def __init__(self, acceptor: TlsAcceptor, sock: socket.socket, memory: RequestMemory) -> None:
+        self.socket = sock
+        self.unsent_bytes = 0
+        self._acceptor = acceptor
+        self._memory = memory  # what `_buffered_bytes` counts towards
+        self._connection: Connection | None = None
+        self._loop = asyncio.get_running_loop()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._ciphertext = _EMPTY  # received, but not yet passed to OpenSSL
+        self._buffered_bytes = 0  # size of the allocation that `_ciphertext` is a view of
+        self._has_plaintext = False  # whether OpenSSL holds the rest of a record
+        self._is_at_eof = False
+        self._control_records = 0
+        self._unsent = _EMPTY  # ciphertext that the socket has not accepted
+        self._unreported_bytes = 0  # size of the plaintext of the incomplete send
+        self._reader: Callable[[], None] | None = None
+        self._is_notification_scheduled = False
+        self._handshake_bytes = 0
+        self._handshake: asyncio.Task[None] | None = None  # while it is in progress
+
+    # --- handshake ---
+
+    def start_handshake(self, connection: Connection, tasks: TaskOwner) -> None:
+        """Start the handshake. The transport has no input until it succeeds, and reports EOF if it fails.
+
+        Args:
+            connection: The transport's user, whose context receives the principal of a client certificate.
+            tasks: Owns the handshake's task.
+        """
+        self._connection = connection
+        self._handshake = tasks.spawn("handshake", self._run_handshake(connection.context))
+
+    async def _run_handshake(self, context: RequestContext) -> None:
+        acceptor, name, host = self._acceptor, context.listener.name, context.client_host
+        self._is_at_eof = True  # unless the handshake succeeds
+        try:
+            async with asyncio.timeout(acceptor.timeout_ms / 1000) as deadline:
+                principal = await self._negotiate(name, deadline)
+        except (OSError, NoMatchingRule) as failure:
+            self._set_ciphertext(_EMPTY)
+            if self._handshake_bytes:  # otherwise it was a port probe
+                reason = describe_error(failure) if isinstance(failure, OSError) else str(failure)
+                acceptor.audit.record_failed_login(listener=name, mechanism="SSL", host=host, reason=reason)
+            if isinstance(failure, ssl.SSLError | NoMatchingRule):
+                with suppress(OSError):
+                    self.socket.send(self._outgoing.read())
+                self._discard_openssl_state()
+                await asyncio.sleep(acceptor.failure_delay_ms / 1000)
+        else:
+            self._is_at_eof = False
+            if principal is not None:
+                context.principal = principal
+                acceptor.audit.record_login(listener=name, mechanism="SSL", host=host, principal=principal)
+        finally:
+            acceptor.handshakes.pop(self, None)
+            self._handshake = None
+            if self.socket.fileno() >= 0:
+                self.set_reader(self._reader)
+
+    def _discard_openssl_state(self) -> None:
+        self._acceptor.handshakes.pop(self, None)
+        self._incoming = self._outgoing = ssl.MemoryBIO()
+        vars(self).pop("_ssl", None)
+
+    async def _negotiate(self, listener_name: str, deadline: asyncio.Timeout) -> str | None:
+        """Complete the handshake, and return the principal if a certificate determines it."""
+        acceptor = self._acceptor
+        await self._receive_record()
+        async with acceptor.first_steps:
+            if len(acceptor.handshakes) >= MAX_HANDSHAKES:
+                oldest = acceptor.handshakes.pop(next(iter(acceptor.handshakes)))
+                if not oldest.expired():
+                    oldest.reschedule(0)
+            acceptor.handshakes[self] = deadline
+            listener = acceptor.listeners[listener_name]
+            self._ssl = listener.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            is_complete = await self._run_step()
+        while True:
+            output = memoryview(self._outgoing.read())
+            while output:
+                try:
+                    output = output[self.socket.send(output) :]
+                except BlockingIOError:
+                    await self._wait(self._loop.add_writer, self._loop.remove_writer)
+            if is_complete:
+                return await self._find_principal(listener)
+            await self._receive_record()
+            is_complete = await self._run_step()
+
+    async def _find_principal(self, listener: TlsListener) -> str | None:
+        if listener.principal_mapper is None or (certificate := self._ssl.getpeercert(binary_form=True)) is None:
+            return None
+        return await self._acceptor.run_in_executor(partial(listener.principal_mapper.get_principal, certificate))
+
+    async def _receive_record(self) -> None:
+        """Receive until a record is complete."""
+        while not _find_record_end(self._ciphertext, 0):
+            await self._wait(self._loop.add_reader, self._loop.remove_reader)
+            try:
+                data = self.socket.recv(MAX_PLAINTEXT_BYTES)
+            except BlockingIOError:
+                continue
+            is_first = not self._handshake_bytes
+            self._handshake_bytes += len(data)
+            if not data:
+                raise ConnectionError(0, "the client disconnected during the handshake")
+            if is_first and data[0] != _HANDSHAKE_RECORD_TYPE:
+                raise ConnectionError(0, "the client does not use TLS")
+            if self._handshake_bytes > MAX_HANDSHAKE_BYTES:
+                raise ConnectionError(0, "the handshake is too large")
+            self._set_ciphertext(memoryview(bytes(self._ciphertext) + data))
+
+    async def _wait(self, register: Callable[..., object], unregister: Callable[..., object]) -> None:
+        """Wait until the socket is ready. Unlike the event loop's socket methods, this lets it close at any time."""
+        ready = asyncio.Event()
+        register(self.socket, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            if self.socket.fileno() >= 0:
+                unregister(self.socket)
+
+    async def _run_step(self) -> bool:
+        """Process the received handshake records in the executor, and return whether the handshake is complete."""
+        data = self._ciphertext
+
+        def step() -> tuple[bool, int]:
+            position = 0
+            while end := _find_record_end(data, position):
+                self._incoming.write(data[position:end])
+                position = end
+                with suppress(ssl.SSLWantReadError):
+                    self._ssl.do_handshake()
+                    return True, position
+            return False, position
+
+        is_complete, consumed_bytes = await self._acceptor.run_in_executor(step)
+        self._set_ciphertext(memoryview(bytes(data[consumed_bytes:])))
+        return is_complete
+
+    # --- receiving ---
+
+    def set_reader(self, callback: Callable[[], None] | None) -> None:
+        """Call `callback` while the socket or this transport has input, once the handshake has ended."""
+        self._reader = callback
+        if self._handshake is not None:
+            return
+        if callback is None:
+            self._loop.remove_reader(self.socket)
+        else:
+            self._loop.add_reader(self.socket, callback)
+            self._schedule_notification()
+
+    def _has_input(self) -> bool:
+        """Return whether `recv_into` can make progress without the socket."""
+        return self._has_plaintext or self._is_at_eof or _find_record_end(self._ciphertext, 0) > 0
+
+    def _schedule_notification(self) -> None:
+        """Report buffered input, which the event loop cannot see."""
+        if self._reader is not None and not self._is_notification_scheduled and self._has_input():
+            self._is_notification_scheduled = True
+            self._loop.call_soon(self._notify)
+
+    def _notify(self) -> None:
+        self._is_notification_scheduled = False
+        if self._reader is not None and self._has_input():
+            self._reader()
+            self._schedule_notification()
+
+    def _set_ciphertext(self, data: memoryview) -> None:
+        self._ciphertext = data
+        self._memory.add_buffered(-self._buffered_bytes)
+        if self._handshake is None and self._connection is not None:
+            self._memory = self._connection.get_request_memory()
+        self._buffered_bytes = len(data)
+        self._memory.add_buffered(self._buffered_bytes)
+
+    def recv_into(self, target: memoryview, /) -> int:
+        """Decrypt records into `target`. An invalid record counts as EOF, so that earlier requests are processed."""
+        data = self._ciphertext
+        is_receiving = not self._has_input()
+        if is_receiving:
+            buffer, start = self._acceptor.buffer, len(data)
+            size = len(target)
+            size = min(size + size // 256 + 256, CHUNK_BYTES)  # allows for the records' headers and tags
+            received_bytes = self.socket.recv_into(buffer[start:], size)
+            if not received_bytes:
+                return 0
+            buffer[:start] = data
+            data = buffer[: start + received_bytes]
+        elif self._is_at_eof:
+            return 0
+        consumed_bytes, filled_bytes = self._decrypt(data, target)
+        if consumed_bytes < len(data):
+            if is_receiving:
+                self._set_ciphertext(memoryview(bytes(data[consumed_bytes:])))
+            else:
+                self._ciphertext = data[consumed_bytes:]
+        elif self._buffered_bytes:
+            self._set_ciphertext(_EMPTY)
+        self._schedule_notification()
+        if not filled_bytes:
+            raise BlockingIOError
+        return filled_bytes
+
+    def _decrypt(self, data: memoryview, target: memoryview) -> tuple[int, int]:
+        """Return the number of bytes taken from `data` and the number written to `target`."""
+        position = filled = 0
+        size = len(target)
+        for _ in range(MAX_RECORDS_PER_READ):
+            if self._has_plaintext:
+                self._has_plaintext = False
+            elif end := _find_record_end(data, position):
+                self._incoming.write(data[position:end])
+                position = end
+            else:
+                break
+            try:
+                count: int = self._ssl.read(size - filled, target[filled:])  # type: ignore[assignment]
+            except ssl.SSLWantReadError:
+                self._control_records += 1
+                if self._control_records <= MAX_CONTROL_RECORDS and self._outgoing.pending < MAX_PLAINTEXT_BYTES:
+                    continue
+                count = 0
+            except ssl.SSLError:
+                count = 0
+            if not count:
+                self._is_at_eof = True
+                break
+            if self._control_records:
+                self._control_records -= 1
+            filled += count
+            if filled == size:
+                self._has_plaintext = self._ssl.pending() > 0
+                break
+        return position, filled
+
+    # --- sending ---
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        """Encrypt and send up to CHUNK_BYTES. They are reported as sent once the socket has accepted all of them."""
+        if self.unsent_bytes:
+            return self._finish_send()
+        view = memoryview(data)[:CHUNK_BYTES]
+        records = []
+        for start in range(0, len(view), MAX_PLAINTEXT_BYTES):
+            self._ssl.write(view[start : start + MAX_PLAINTEXT_BYTES])
+            records.append(self._outgoing.read())
+        try:
+            sent_bytes = self.socket.sendmsg(records, (), flags)
+        except BlockingIOError:
+            sent_bytes = 0
+        size = sum(map(len, records))
+        if sent_bytes == size:
+            return len(view)
+        self._unsent = memoryview(b"".join(records))[sent_bytes:]
+        self.unsent_bytes, self._unreported_bytes = size, len(view)
+        raise BlockingIOError
+
+    def _finish_send(self) -> int:
+        while self._unsent:
+            self._unsent = self._unsent[self.socket.send(self._unsent) :]
+        self._unsent, self.unsent_bytes = _EMPTY, 0
+        return self._unreported_bytes
+
+    def sendmsg(self, buffers: Sequence[Any], ancillary: tuple[()], flags: int, /) -> int:
+        """Combine the buffers, so that small ones share a record, and send them. Only the last may be very large."""
+        if self.unsent_bytes:
+            return self._finish_send()
+        return self.send(b"".join((*buffers[:-1], memoryview(buffers[-1])[:CHUNK_BYTES])), flags)
+
+    def sendfile(self, fd: int, position: int, size: int, /) -> int:
+        """Copy a range from the page cache and send it."""
+        if self.unsent_bytes:
+            return self._finish_send()
+        buffer = self._acceptor.buffer[: min(size, CHUNK_BYTES)]
+        return self.send(buffer[: _platform.preadv(fd, (buffer,), position)])
+
+    def close(self) -> None:
+        """Abort the handshake or send close_notify, and close the socket."""
+        self._reader = self._connection = None
+        self._loop.remove_reader(self.socket)
+        self._set_ciphertext(_EMPTY)
+        if self._handshake is not None:
+            self._handshake.cancel()
+        elif hasattr(self, "_ssl"):
+            with suppress(ssl.SSLError):
+                self._ssl.unwrap()
+            if not self.unsent_bytes:
+                with suppress(OSError):
+                    self.socket.send(self._outgoing.read())
+            self._discard_openssl_state()
+        self._unsent, self.unsent_bytes = _EMPTY, 0
+        self.socket.close()
+
+
+def _find_record_end(data: memoryview, start: int) -> int:
+    """Return the end of the record at `start`, or 0 if it is incomplete. OpenSSL rejects an oversized one's header."""
+    header_end = start + RECORD_HEADER_BYTES
+    if header_end > len(data):
+        return 0
+    end = header_end + (data[start + 3] << 8 | data[start + 4])
+    if end - start > MAX_RECORD_BYTES:
+        return header_end
+    return end if end <= len(data) else 0

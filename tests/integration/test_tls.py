@@ -1,0 +1,298 @@
+"""SSL listeners: client certificates and principals, hostile handshakes, and certificate rotation."""
+
+import os
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+
+from odradek.testing.certificates import CertificateAuthority, Identity
+from tests.support import batches, sasl
+from tests.support.broker import BrokerProcess, BrokerStartupError, is_reference_run
+from tests.support.ports import free_port
+from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.tls import connect_tls, store_properties
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's own settings and audit log")
+
+CA = CertificateAuthority()
+ALICE = CA.issue_client("CN=Alice,OU=users")
+NOW = datetime.now(UTC)
+BROKER_RESOURCE, INVALID_REQUEST, TOPIC_AUTHORIZATION_FAILED = 4, 42, 29
+REJECTED = (ssl.SSLError, ConnectionClosed, ConnectionError)
+
+
+class TlsBroker(BrokerProcess):
+    """Listens on PLAINTEXT, REQUIRED and REQUESTED (named after their ssl.client.auth), and CONTROLLER."""
+
+    def __init__(self, directory, properties=None) -> None:
+        super().__init__(directory)
+        self.ports = {name: free_port() for name in ("REQUIRED", "REQUESTED", "CONTROLLER")}
+        self.properties["listeners"] += "".join(f",{name}://127.0.0.1:{port}" for name, port in self.ports.items())
+        self.properties |= store_properties(directory, CA) | {
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,REQUIRED:SSL,REQUESTED:SSL,CONTROLLER:SSL",
+            "controller.listener.names": "CONTROLLER",
+            "ssl.client.auth": "required",
+            "listener.name.requested.ssl.client.auth": "requested",
+            "listener.name.required.ssl.principal.mapping.rules": "RULE:^CN=(.*),OU=users$/$1/L",
+            "connection.failed.authentication.delay.ms": "1",
+            **(properties or {}),
+        }
+
+    def connect(self, identity: Identity | None = ALICE, listener: str = "REQUIRED", **options: str) -> RawClient:
+        return connect_tls(self.ports[listener], CA, identity, **options)
+
+    def served_certificate(self, listener: str = "REQUIRED") -> x509.Certificate:
+        with self.connect(listener=listener) as client:
+            return x509.load_der_x509_certificate(client.socket.getpeercert(binary_form=True))
+
+    def accepts(self, identity: Identity | None, listener: str = "REQUIRED", **options: str) -> bool:
+        with suppress(*REJECTED), self.connect(identity, listener, **options) as client:
+            return bool(client.versions())
+        return False
+
+    def alter(self, validate_only: bool = False, **configs: str | None) -> int:
+        """Set or delete dynamic configs of the REQUIRED listener, and return the error code."""
+        changes = [
+            {"name": f"listener.name.required.ssl.{name.replace('_', '.')}", "value": value}
+            | {"config_operation": int(value is None)}
+            for name, value in configs.items()
+        ]
+        resource = {"resource_type": BROKER_RESOURCE, "resource_name": "1", "configs": changes}
+        with RawClient((self.host, self.port)) as client:
+            response = client.request("incremental_alter_configs", 1, resources=[resource], validate_only=validate_only)
+        return response.responses[0].error_code
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsBroker]:
+    properties = {
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "super.users": "User:alice;User:CN=Bob",
+    }
+    broker = TlsBroker(tmp_path_factory.mktemp("tls"), properties)
+    broker.start()
+    yield broker
+    broker.close()
+    assert not broker.logged_errors()
+
+
+@pytest.fixture
+def start(tmp_path) -> Iterator:
+    with ExitStack() as stack:
+
+        def start(properties: dict[str, str]) -> TlsBroker:
+            broker = TlsBroker(tmp_path, properties)
+            stack.callback(broker.close)
+            broker.start()
+            return broker
+
+        yield start
+
+
+@pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+def test_small_and_large_batches_round_trip(shared: TlsBroker, version: str) -> None:
+    values = [os.urandom(size) for size in (1, 20_000, 900_000, 900_000, 900_000, 5)]
+    with shared.connect(version=version) as client:
+        assert client.socket.version() == version
+        client.create_topic(version)
+        for value in values:
+            client.append(version, batches.from_values(value))
+        fetched = client.fetch_all(version)
+    assert len(fetched) == sum(len(batches.from_values(value)) for value in values)
+    assert all(value in fetched for value in values)
+
+
+@pytest.mark.parametrize(
+    ("listener", "subject", "principal", "is_allowed"),
+    [
+        ("REQUIRED", "CN=Alice,OU=users", "User:alice", True),
+        ("REQUIRED", "CN=Bob,OU=users", "User:bob", False),
+        ("REQUESTED", "CN=Bob", '"User:CN=Bob"', True),
+        ("REQUESTED", None, "User:ANONYMOUS", False),
+    ],
+)
+def test_the_certificate_determines_the_principal(
+    shared: TlsBroker, listener: str, subject: str | None, principal: str, is_allowed: bool
+) -> None:
+    with shared.connect(subject and CA.issue_client(subject), listener) as client:
+        (result,) = client.request(
+            "describe_configs", 4, resources=[{"resource_type": 2, "resource_name": "t"}]
+        ).results
+    assert (result.error_code != TOPIC_AUTHORIZATION_FAILED) is is_allowed
+    eventually(lambda: f"{'login succeeded' if subject else 'denied'} principal={principal} " in shared.log_text())
+
+
+@pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+@pytest.mark.parametrize(
+    ("identity", "listeners"),
+    [
+        pytest.param(None, ["REQUIRED", "CONTROLLER"], id="none"),
+        pytest.param(CA.issue_client("CN=Alice,OU=other"), ["REQUIRED"], id="no mapping rule"),
+        pytest.param(CertificateAuthority().issue_client("CN=Alice,OU=users"), None, id="forged issuer"),
+        pytest.param(CertificateAuthority("CN=Other").issue_client("CN=Alice,OU=users"), None, id="other issuer"),
+        pytest.param(CA.issue_client("CN=Alice,OU=users", not_after=NOW - timedelta(hours=1)), None, id="expired"),
+        pytest.param(CA.issue_client("CN=Alice,OU=users", not_before=NOW + timedelta(days=9)), None, id="future"),
+    ],
+)
+def test_bad_certificates_are_rejected_and_audited(
+    shared: TlsBroker, identity: Identity | None, listeners: list[str] | None, version: str
+) -> None:
+    for listener in listeners or shared.ports:
+        failures = shared.log_text().count("login failed")
+        assert not shared.accepts(identity, listener, version=version)
+        eventually(lambda: shared.log_text().count("login failed") == failures + 1)  # noqa: B023
+        assert shared.accepts(ALICE, listener, version=version)
+
+
+def test_a_client_certificate_cannot_issue_certificates(shared: TlsBroker) -> None:
+    mallory = CertificateAuthority()
+    mallory.identity = CA.issue_client("CN=Mallory,OU=users")
+    assert not shared.accepts(mallory.issue_client("CN=Alice,OU=users"))
+
+
+def test_a_tls_client_is_disconnected_from_a_plaintext_listener(shared: TlsBroker) -> None:
+    with pytest.raises(REJECTED):
+        connect_tls(shared.port, CA)
+
+
+def test_sasl_ssl_needs_a_login_and_only_a_prefixed_setting_asks_for_a_certificate(start) -> None:
+    jaas_config = sasl.plain_jaas_config({"carol": "secret"})
+    broker = start(
+        {
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,REQUIRED:SASL_SSL,REQUESTED:SASL_SSL,"
+            "CONTROLLER:SASL_SSL",
+            "listener.name.controller.ssl.client.auth": "required",
+            "sasl.enabled.mechanisms": "PLAIN",
+            **{f"listener.name.{name}.plain.sasl.jaas.config": jaas_config for name in ("required", "requested")},
+            "listener.name.controller.plain.sasl.jaas.config": jaas_config,
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "super.users": "User:carol",
+        }
+    )
+    assert not broker.accepts(None, "CONTROLLER") and broker.accepts(ALICE, "CONTROLLER")
+    with broker.connect(CA.issue_client("CN=carol"), "REQUESTED") as client, pytest.raises(REJECTED):
+        client.metadata(None)
+    with broker.connect(None) as client, pytest.raises(sasl.LoginFailed):
+        sasl.login(client, "carol", "wrong")
+    value = os.urandom(900_000)
+    for identity, listener in [(None, "REQUIRED"), (ALICE, "REQUESTED")]:
+        with broker.connect(identity, listener) as client:
+            sasl.login(client, "carol", "secret")
+            client.create_topic(listener)
+            client.append(listener, batches.from_values(value))
+            assert value in client.fetch_all(listener)
+    assert broker.stop() == 0 and not broker.logged_errors()
+
+
+def test_stalled_handshakes_do_not_block_others_and_are_closed(start) -> None:
+    broker = start({"odradek.authentication.timeout.ms": "3000"})
+    address = (broker.host, broker.ports["REQUIRED"])
+
+    def count_sockets() -> int:
+        with os.scandir(f"/proc/{broker.pid}/fd") as entries, suppress(FileNotFoundError):
+            return sum(os.readlink(entry.path).startswith("socket:") for entry in entries)
+        return 1_000
+
+    with ExitStack() as stack:
+        established = stack.enter_context(broker.connect())
+        established.versions()
+        initial_count = count_sockets()
+        stalled = [stack.enter_context(RawClient(address)) for _ in range(111)]
+        for client in stalled[:10]:
+            client.socket.sendall(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
+        stalled[10].send("api_versions", 0)
+        for _ in range(20):
+            socket.create_connection(address).close()
+            assert broker.accepts(ALICE)
+        for client in stalled:
+            client.expect_close()
+        eventually(lambda: count_sockets() <= initial_count)
+        assert established.request("api_versions", 0).error_code == 0
+        assert broker.log_text().count("login failed") == 11
+        stack.enter_context(RawClient(address)).socket.sendall(b"\x16")
+        assert broker.stop() == 0
+    assert not broker.logged_errors()
+
+
+def test_dynamic_configs_rotate_the_stores_of_one_listener(start, tmp_path) -> None:
+    broker = start({"odradek.ssl.reload.interval.ms": "0"})
+    original, second, third = broker.served_certificate(), CA.issue_server(), CA.issue_server()
+    path = tmp_path / "new.pem"
+    location = str(second.write_keystore(path))
+    with broker.connect() as established:
+        assert broker.alter(keystore_location=location, validate_only=True) == 0
+        assert broker.served_certificate() == original
+        assert broker.alter(keystore_location=location) == 0
+        assert (broker.served_certificate(), broker.served_certificate("REQUESTED")) == (second.certificate, original)
+        third.write_keystore(path)
+        assert broker.alter(keystore_location=location) == 0, "the same value reloads the file"
+        assert broker.served_certificate() == third.certificate
+        assert established.versions()
+
+    bad = tmp_path / "bad.pem"
+    for content in (
+        "junk",
+        second.key_pem() + third.certificate_pem,
+        *(
+            each.key_pem() + each.certificate_pem
+            for each in (CA.issue_server("CN=other"), CA.issue_server(hosts=["a"]))
+        ),
+    ):
+        bad.write_text(content)
+        assert broker.alter(keystore_location=str(bad)) == INVALID_REQUEST
+    assert broker.alter(truststore_location=str(tmp_path / "missing")) == INVALID_REQUEST
+    assert broker.alter(client_auth="none") == INVALID_REQUEST
+    assert broker.served_certificate() == third.certificate
+
+    new_ca = CertificateAuthority("CN=New")
+    assert broker.alter(truststore_location=str(new_ca.write_certificate(tmp_path / "new-ca.pem"))) == 0
+    assert broker.accepts(new_ca.issue_client("CN=Alice,OU=users")) and not broker.accepts(ALICE)
+    assert broker.alter(truststore_location=None) == 0
+    broker.restart()
+    assert broker.served_certificate() == third.certificate
+    assert not broker.logged_errors()
+
+
+def test_changed_files_are_reloaded_unless_they_are_invalid(start, tmp_path) -> None:
+    """The keystore is reached through a symbolic link to a directory, as in a Kubernetes secret volume."""
+
+    def publish(name: str, content: str) -> None:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "tls.pem").write_text(content)
+        (tmp_path / "link").symlink_to(name)
+        (tmp_path / "link").replace(tmp_path / "current")
+
+    first, second = CA.issue_server(), CA.issue_server("CN=renamed")
+    publish("first", first.key_pem() + first.certificate_pem)
+    broker = start(
+        {
+            "ssl.keystore.location": str(tmp_path / "current" / "tls.pem"),
+            "ssl.allow.dn.changes": "true",
+            "odradek.ssl.reload.interval.ms": "20",
+        }
+    )
+    publish("broken", first.key_pem() + second.certificate_pem)
+    eventually(lambda: len(broker.logged_errors()) == len(broker.ports))
+    assert broker.served_certificate() == first.certificate
+    publish("second", second.key_pem() + second.certificate_pem)
+    eventually(lambda: all(broker.served_certificate(name) == second.certificate for name in broker.ports))
+    assert len(broker.logged_errors()) == len(broker.ports)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        {"listener.name.controller.ssl.keystore.location": "missing.pem"},
+        {"listener.name.requested.ssl.principal.mapping.rules": "RULE:CN=(?!x)(.*)/$1/"},
+    ],
+)
+def test_unusable_settings_stop_startup(start, setting: dict[str, str]) -> None:
+    with pytest.raises(BrokerStartupError) as raised:
+        start(setting)
+    assert "Traceback" not in str(raised.value)
+    assert next(iter(setting)).split(".", 3)[3] in str(raised.value).splitlines()[-1]
