@@ -51,7 +51,7 @@ _NO_EFFECT_INTRODUCTION = """\
 <!-- Generated from config/keys/ by `make docs`; do not edit. -->
 
 Odradek accepts these keys so that existing Kafka configurations load. They are validated and reported by
-DescribeConfigs, but **have no effect**. In particular, the TLS and SASL keys do not secure the broker.
+DescribeConfigs, but **have no effect**.
 See [Configuration](config.md) for the keys that work.
 """
 

@@ -1,7 +1,7 @@
 """Broker configs for authorization, TLS, SASL and delegation tokens.
 
-Only authorizer.class.name has an effect. The other keys are accepted for compatibility, and their descriptions say what
-they do in Kafka. A listener that uses TLS or SASL is rejected at startup.
+The keys for Kerberos and delegation tokens are accepted for compatibility, and their descriptions say what they do in
+Kafka.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ KEYS: tuple[ConfigKey, ...] = (
         (),
         ListOf(),
         MEDIUM,
-        "Enabled TLS cipher suites. An empty list uses the TLS library's defaults.",
+        "Enabled TLS cipher suites, by their IANA names. An empty list enables strong suites with forward secrecy.",
         PER_BROKER,
     ),
     broker_key(
@@ -170,7 +170,8 @@ KEYS: tuple[ConfigKey, ...] = (
         "none",
         OneOf(("required", "requested", "none")),
         MEDIUM,
-        "Whether a client certificate is required, optional (requested) or not used (none).",
+        "Whether a client certificate is required, optional (requested) or not used (none). On a SASL_SSL "
+        "listener, it needs the listener prefix.",
         PER_BROKER,
     ),
     broker_key(
@@ -182,13 +183,27 @@ KEYS: tuple[ConfigKey, ...] = (
         "https",
         None,
         LOW,
-        "Algorithm for verifying a server's host name against its certificate. An empty value disables verification.",
+        "Host name verification for outgoing connections, which a single broker does not make. Must be https or empty.",
         PER_BROKER,
     ),
-    broker_key("ssl.engine.factory.class", CLASS, None, None, LOW, "Class that creates TLS engines.", PER_BROKER),
+    broker_key(
+        "ssl.engine.factory.class",
+        CLASS,
+        None,
+        None,
+        LOW,
+        "Java class that creates TLS engines. Only Kafka's own are supported.",
+        PER_BROKER,
+    ),
     broker_key("ssl.key.password", PASSWORD, None, None, MEDIUM, "Password of the private key.", PER_BROKER),
     broker_key(
-        "ssl.keymanager.algorithm", STRING, "SunX509", None, MEDIUM, "Algorithm of the key manager.", PER_BROKER
+        "ssl.keymanager.algorithm",
+        STRING,
+        "SunX509",
+        None,
+        MEDIUM,
+        "Algorithm of the key manager. Only Java's standard ones are supported.",
+        PER_BROKER,
     ),
     broker_key(
         "ssl.keystore.certificate.chain", PASSWORD, None, None, MEDIUM, "Certificate chain as PEM text.", PER_BROKER
@@ -196,24 +211,46 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key("ssl.keystore.key", PASSWORD, None, None, MEDIUM, "Private key as PEM text.", PER_BROKER),
     broker_key("ssl.keystore.location", STRING, None, None, MEDIUM, "Path of the key store file.", PER_BROKER),
     broker_key("ssl.keystore.password", PASSWORD, None, None, MEDIUM, "Password of the key store file.", PER_BROKER),
-    broker_key("ssl.keystore.type", STRING, "JKS", None, MEDIUM, "Format of the key store file.", PER_BROKER),
+    broker_key(
+        "ssl.keystore.type", STRING, "JKS", None, MEDIUM, "Format of the key store: PEM, PKCS12 or JKS.", PER_BROKER
+    ),
     broker_key(
         "ssl.principal.mapping.rules",
         STRING,
         "DEFAULT",
         None,
         LOW,
-        "Rules that map a certificate's distinguished name to a principal name.",
+        "Rules that map a certificate's distinguished name to a principal name. Patterns use RE2 syntax.",
     ),
     broker_key(
-        "ssl.protocol", STRING, "TLSv1.3", None, MEDIUM, "TLS version requested for outgoing connections.", PER_BROKER
+        "ssl.protocol",
+        STRING,
+        "TLSv1.3",
+        None,
+        MEDIUM,
+        "Must be TLS, TLSv1.2 or TLSv1.3. Listeners use ssl.enabled.protocols instead.",
+        PER_BROKER,
     ),
-    broker_key("ssl.provider", STRING, None, None, MEDIUM, "Security provider used for TLS.", PER_BROKER),
     broker_key(
-        "ssl.secure.random.implementation", STRING, None, None, LOW, "Source of random numbers for TLS.", PER_BROKER
+        "ssl.provider", STRING, None, None, MEDIUM, "Java provider for TLS. Only the default is supported.", PER_BROKER
     ),
     broker_key(
-        "ssl.trustmanager.algorithm", STRING, "PKIX", None, MEDIUM, "Algorithm of the trust manager.", PER_BROKER
+        "ssl.secure.random.implementation",
+        STRING,
+        None,
+        None,
+        LOW,
+        "Java's source of random numbers. OpenSSL's replaces the standard ones; others are not supported.",
+        PER_BROKER,
+    ),
+    broker_key(
+        "ssl.trustmanager.algorithm",
+        STRING,
+        "PKIX",
+        None,
+        MEDIUM,
+        "Algorithm of the trust manager. Only Java's standard ones are supported.",
+        PER_BROKER,
     ),
     broker_key(
         "ssl.truststore.certificates", PASSWORD, None, None, MEDIUM, "Trusted certificates as PEM text.", PER_BROKER
@@ -222,7 +259,9 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "ssl.truststore.password", PASSWORD, None, None, MEDIUM, "Password of the trust store file.", PER_BROKER
     ),
-    broker_key("ssl.truststore.type", STRING, "JKS", None, MEDIUM, "Format of the trust store file.", PER_BROKER),
+    broker_key(
+        "ssl.truststore.type", STRING, "JKS", None, MEDIUM, "Format of the trust store: PEM, PKCS12 or JKS.", PER_BROKER
+    ),
     broker_key(
         "sasl.enabled.mechanisms",
         LIST,
