@@ -21,6 +21,7 @@ from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicIm
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
+from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import GroupCoordinatorConfig, ListenerConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
@@ -226,6 +227,8 @@ class GroupRig:
         self.configs: dict[tuple[int, str], dict[str, str]] = {}
         self.add_topic("t", 3)
         self.add_topic("u", 1)
+        self.authorizer: StandardAuthorizer | None = None
+        self.end_offset = 0  # of the metadata log
         self.created: list[str] = []
         self.creation_failure: Exception | None = None
         self._uuids = itertools.count(1)
@@ -278,6 +281,7 @@ class GroupRig:
             {t.topic_id: t for t in self.topics.values()},
             features=self.features,
             configs=self.configs,
+            end_offset=self.end_offset,
         )
 
     async def call(
@@ -293,7 +297,7 @@ class GroupRig:
         route = self.routes[key]
         assert route.supports(version)
         decoded = decode(REQUESTS[key], version, encode_bytes(request, version))
-        context = RequestContext(1, LISTENER, "127.0.0.1", key, version, 1, client_id)
+        context = RequestContext(1, LISTENER, "127.0.0.1", key, version, 1, client_id, authorizer=self.authorizer)
         response = await route.handler(decoded, context)
         return decode(RESPONSES[key], version, encode_bytes(response, version))
 

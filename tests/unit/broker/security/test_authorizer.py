@@ -123,10 +123,25 @@ def test_update_applies_to_cached_decisions() -> None:
         ("allow write a..; deny write ab..", True),
         ("allow write *; deny write h..", True),
         ("allow write a; deny all *", False),
+        ("allow write a User:*; deny write a", False),
+        ("allow write a User:*; deny write a User:bob", True),
+        ("allow write a User:alice 10.0.0.2", False),
+        ("allow write a; allow write b; deny write a", True),
     ],
 )
 def test_authorization_for_any_topic(rules: str, expected: bool) -> None:
     assert create_authorizer(rules)[0].authorize_by_resource_type(ALICE, HOST, TOPIC_WRITE) is expected
+
+
+def test_incremental_update_applies_to_authorization_for_any_topic() -> None:
+    authorizer, _ = create_authorizer("allow write a")
+    for rules, changed_id, expected in (
+        ("allow write a; deny write a", b"deny write a", False),
+        ("allow write a", b"deny write a", True),
+        ("", b"allow write a", False),
+    ):
+        authorizer.update(parse_acls(rules), [changed_id])
+        assert authorizer.authorize_by_resource_type(ALICE, HOST, TOPIC_WRITE) is expected
 
 
 def test_authorized_operations_include_implied_ones() -> None:
