@@ -17,9 +17,9 @@ def test_keys_without_effect_are_listed_separately():
     used = find_implemented_keys()
     assert ("broker", "log.roll.hours") in used and ("topic", "segment.ms") in used
     assert ("broker", "log.retention.minutes") in used and ("topic", "remote.storage.enable") not in used
-    assert ("broker", "ssl.keystore.location") not in used
+    assert ("broker", "sasl.kerberos.service.name") not in used
     working, no_effect = render_reference(), render_reference(implemented=False)
-    assert "**`ssl.keystore.location`**" in no_effect and "**`ssl.keystore.location`**" not in working
+    assert "**`sasl.kerberos.service.name`**" in no_effect and "**`sasl.kerberos.service.name`**" not in working
     assert "**`socket.request.max.bytes`**" in working and "**`socket.request.max.bytes`**" not in no_effect
 
 
