@@ -17,6 +17,7 @@ from odradek.config.listeners import parse_listeners, resolvable_host_name, reso
 from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
 from odradek.config.views import (
+    HTTP_LISTENER_NAME,
     LONG_MAX,
     AlterLogDirsConfig,
     AuthorizerConfig,
@@ -25,6 +26,7 @@ from odradek.config.views import (
     ConnectionLimits,
     ConsumerGroupConfig,
     GroupCoordinatorConfig,
+    HttpSecurityConfig,
     ListenerConfig,
     ListenerLimits,
     LogManagerConfig,
@@ -52,6 +54,9 @@ def build_network_config(
     """
     get = resolver.get
     listeners = parse_listeners(resolver, get_host_name)
+    names = [listener.name for listener in listeners.broker + listeners.controller]
+    if HTTP_LISTENER_NAME in names and build_http_security_config(resolver).is_ssl_enabled:
+        raise InvalidConfig(f"the listener name {HTTP_LISTENER_NAME} is reserved while odradek.http.ssl.enable is set")
     return NetworkConfig(
         listeners=listeners.broker,
         controller_listeners=listeners.controller,
@@ -70,7 +75,7 @@ def build_network_config(
 def build_tls_config(resolver: ConfigResolver, listener: ListenerConfig) -> dict[str, Any]:
     """Return a listener's ssl.* values by key, without the listener prefix.
 
-    On a SASL_SSL listener, ssl.client.auth counts only if it has the prefix (KIP-684).
+    On a SASL_SSL listener and the HTTP server, ssl.client.auth counts only if it has the prefix (KIP-684).
     """
     config = {key: resolver.get_for_listener(key, listener.name) for key in BROKER_KEYS if key.startswith("ssl.")}
     if listener.protocol != "SSL" and not resolver.is_set(f"{LISTENER_PREFIX}{listener.name.lower()}.ssl.client.auth"):
@@ -188,6 +193,20 @@ def build_authorizer_config(resolver: ConfigResolver) -> AuthorizerConfig | None
         return None
     super_users = frozenset(principal.strip() for principal in resolver.get("super.users").split(";")) - {""}
     return AuthorizerConfig(super_users, resolver.get("allow.everyone.if.no.acl.found"))
+
+
+def build_http_security_config(resolver: ConfigResolver) -> HttpSecurityConfig:
+    """Build the config for TLS and logins on the HTTP server.
+
+    Args:
+        resolver: Source of the effective broker config values.
+    """
+    return HttpSecurityConfig(
+        is_ssl_enabled=resolver.get("odradek.http.ssl.enable") and bool(resolver.get("odradek.http.listener")),
+        is_metrics_open=resolver.get("odradek.http.metrics.access") == "open",
+        allows_plaintext_login=resolver.get("odradek.http.allow.plaintext.login"),
+        failure_delay_ms=resolver.get_for_listener("connection.failed.authentication.delay.ms", HTTP_LISTENER_NAME),
+    )
 
 
 def build_metrics_config(resolver: ConfigResolver) -> MetricsConfig:

@@ -298,6 +298,22 @@ class BrokerConfig(NamedTuple):
     shutdown_timeout_ms: int = 20_000
 
 
+HTTP_LISTENER_NAME = "HTTP"
+"""The HTTP server's name in listener-prefixed keys, metrics and the audit log."""
+
+HTTPS_LISTENER = ListenerConfig(HTTP_LISTENER_NAME, "HTTP_SSL", "", 0, "", 0)
+"""The HTTP server's entry among the listeners whose certificates are loaded and rotated."""
+
+
+class HttpSecurityConfig(NamedTuple):
+    """Config for TLS and logins on the HTTP server."""
+
+    is_ssl_enabled: bool = False
+    is_metrics_open: bool = False
+    allows_plaintext_login: bool = False
+    failure_delay_ms: int = 100
+
+
 class MetricsConfig(NamedTuple):
     """Config for the metrics endpoint: the naming schemes (`families`) and whether to add per-partition series."""
 

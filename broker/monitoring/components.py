@@ -64,6 +64,9 @@ class MonitoredSecurity(Protocol):
     audit: AuditLog
     authorizer: StandardAuthorizer | None
 
+    def is_secured(self) -> bool:
+        """Return whether the broker has an authorizer or a listener that authenticates clients."""
+
     def describe_listeners(self) -> list[ListenerSecurity]:
         """Describe the Kafka listeners and the HTTP listener."""
 

@@ -11,7 +11,7 @@ from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
-from odradek.broker.monitoring.http.server import HttpServer
+from odradek.broker.monitoring.http.server import HttpGate, HttpServer
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
@@ -35,6 +35,7 @@ class MonitoringServer:
         scheduler: Runs the status page's periodic traffic sampling.
         metrics_config: Returns the current metrics config; called on every scrape.
         gc_guard: Defers garbage collection during a scrape or status page request.
+        gate: Provides TLS and logins; None if the broker uses no security feature.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class MonitoringServer:
         scheduler: Scheduler,
         metrics_config: Callable[[], MetricsConfig],
         gc_guard: GcGuard,
+        gate: HttpGate | None,
     ) -> None:
         self._components = components
         self._scheduler = scheduler
@@ -56,12 +58,10 @@ class MonitoringServer:
         self._metrics = MetricsEndpoint(
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
-        routes = metrics_and_health_routes(
-            self._scrape, lambda: components.not_ready_reason, partial(describe_storage_problems, components)
-        )
+        routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
         if self._status_page_enabled:
             routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}
-        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT)
+        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT, gate)
         self.port: int | None = None  # the bound port, set by open()
 
     async def open(self) -> None:
@@ -98,6 +98,17 @@ class MonitoringServer:
     async def stop_lag_monitor(self) -> None:
         """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
         await self._lag_monitor.close()
+
+    def _is_secured(self) -> bool:
+        return self._components.security is not None and self._components.security.is_secured()
+
+    def _describe_readiness(self) -> str:
+        reason = self._components.not_ready_reason
+        return self._components.lifecycle.current_phase if reason and self._is_secured() else reason
+
+    def _describe_problems(self) -> list[str]:
+        problems = describe_storage_problems(self._components)
+        return ["See the status page or the broker log."] if problems and self._is_secured() else problems
 
     async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
         with self._gc_guard():

@@ -88,6 +88,9 @@ class JwksCache:
         retry_backoff_ms: Delay after a failed reload. It doubles with each further failure.
         retry_backoff_max_ms: Limit on that delay, and the minimum interval between reloads for unknown keys.
 
+    Attributes:
+        failure_count: Number of failed reloads.
+
     Raises:
         JwksError: The URL names a file that cannot be loaded.
     """
@@ -95,6 +98,7 @@ class JwksCache:
     def __init__(
         self, url: str, *, listener: str, refresh_ms: int, retry_backoff_ms: int, retry_backoff_max_ms: int
     ) -> None:
+        self.failure_count = 0
         self._url = url
         self._listener = listener
         self._refresh_s = refresh_ms / 1000
@@ -130,6 +134,7 @@ class JwksCache:
                 async with asyncio.timeout(LOAD_TIMEOUT_S):
                     self._keys = await self._load_in_thread()
             except (JwksError, TimeoutError) as failure:
+                self.failure_count += 1
                 if not backoff_s:
                     reason = str(failure) or "timed out"
                     logger.warning("cannot load JWKS, retrying listener=%s reason=%s", self._listener, reason)

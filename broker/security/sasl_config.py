@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
@@ -32,6 +32,9 @@ from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
+
+if TYPE_CHECKING:
+    from odradek.broker.security.jwks import JwksCache
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +105,7 @@ class SaslListeners(Mapping[str, SaslListener]):
         self._create_verifier = partial(
             CredentialVerifier, get_scram_credentials=get_scram_credentials, run_in_executor=run_in_executor
         )
-        self._key_refreshers: list[Callable[[], Any]] = []
+        self._key_sets: dict[str, JwksCache] = {}  # by listener
         self._listeners: dict[str, SaslListener] = {}
         for listener in listeners:
             if listener.protocol.startswith("SASL_"):
@@ -122,8 +125,12 @@ class SaslListeners(Mapping[str, SaslListener]):
 
     def start(self, tasks: TaskOwner) -> None:
         """Start loading and refreshing the keys for OAUTHBEARER, in tasks that belong to `tasks`."""
-        for refresh in self._key_refreshers:
-            tasks.spawn("jwks", refresh())
+        for keys in self._key_sets.values():
+            tasks.spawn("jwks", keys.run())
+
+    def count_jwks_refresh_failures(self) -> dict[str, int]:
+        """Return the number of failed refreshes of each listener that has a key set."""
+        return {listener: keys.failure_count for listener, keys in self._key_sets.items()}
 
     def _build_listener(self, name: str) -> SaslListener:
         get = partial(self._resolver.get_for_listener, listener=name)
@@ -218,7 +225,7 @@ class SaslListeners(Mapping[str, SaslListener]):
             )
         except JwksError as error:
             raise InvalidConfig(f"cannot load {_JWKS_URL_KEY}: {error}") from None
-        self._key_refreshers.append(keys.run)
+        self._key_sets[listener] = keys
         issuer, audiences = get("sasl.oauthbearer.expected.issuer"), get("sasl.oauthbearer.expected.audience")
         if not issuer or not audiences:
             logger.warning("sasl.oauthbearer.expected.issuer or .audience is not set listener=%s", listener)

@@ -79,7 +79,9 @@ class TlsListeners(dict[str, TlsListener]):
         for listener in self._listeners:
             self._install(listener.name, await self._load_if_changed(listener, resolver))
             client_auth = self[listener.name].config["ssl.client.auth"]
-            if client_auth != resolver.get_for_listener("ssl.client.auth", listener.name):
+            if listener.protocol == "SASL_SSL" and client_auth != resolver.get_for_listener(
+                "ssl.client.auth", listener.name
+            ):
                 logger.warning("ssl.client.auth needs the listener prefix on SASL_SSL listener=%s", listener.name)
 
     async def validate(self, values: Mapping[str, str], altered_keys: Collection[str]) -> None:
@@ -142,7 +144,7 @@ def _load_listener(listener: ListenerConfig, config: Mapping[str, Any], current:
     certificate = context.certificates[0]
     if current is not None:
         _check_compatible(current.context.certificates[0], certificate, config)
-    has_principals = listener.protocol == "SSL" and config["ssl.client.auth"] != "none"
+    has_principals = listener.protocol != "SASL_SSL" and config["ssl.client.auth"] != "none"
     return TlsListener(
         context=context,
         principal_mapper=SslPrincipalMapper(config["ssl.principal.mapping.rules"]) if has_principals else None,

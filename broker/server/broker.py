@@ -24,7 +24,8 @@ from odradek.broker.metadata.loader import (
     open_metadata_log,
 )
 from odradek.broker.metadata.publishers import MetadataChangeLogger
-from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents, MonitoredSecurity
+from odradek.broker.monitoring.http.server import HttpGate
 from odradek.broker.monitoring.server import MonitoringServer
 from odradek.broker.network.socket_server import LoginPolicy
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -40,7 +41,7 @@ from odradek.broker.server.components import (
 from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.handlers import build_routes
 from odradek.broker.server.publishers import DynamicConfigPublisher
-from odradek.config.builders import build_metrics_config
+from odradek.config.builders import build_http_security_config, build_metrics_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.uuids import random_uuid
@@ -204,6 +205,7 @@ class Broker:
 
     async def _open_http(self) -> None:
         runtime, storage, network = self._runtime, self._storage, self._network
+        security, gate = self._create_http_security()
         components = MonitoredComponents(
             config=runtime.config,
             clock=runtime.clock,
@@ -226,6 +228,7 @@ class Broker:
             client_quotas=network.quotas.clients,
             connection_quotas=network.quotas.connections,
             get_coordinators=lambda: self._coordinators,
+            security=security,
         )
         self._monitoring = MonitoringServer(
             components,
@@ -233,8 +236,30 @@ class Broker:
             runtime.scheduler,
             lambda: self._config_publisher.metrics_config,
             self._gc_guard,
+            gate,
         )
         await self._monitoring.open()
+
+    def _create_http_security(self) -> tuple[MonitoredSecurity | None, HttpGate | None]:
+        """Return neither, and import nothing, if the broker uses no TLS, SASL or authorizer."""
+        runtime, network = self._runtime, self._network
+        if runtime.authorizer is None and not network.sasl and network.tls_listeners is None:
+            return None, None
+        from odradek.broker.monitoring.http.access import HttpAccessControl
+        from odradek.broker.monitoring.security import BrokerSecurity
+
+        config = build_http_security_config(runtime.static_resolver)
+        security = BrokerSecurity(
+            audit=runtime.audit,
+            authorizer=runtime.authorizer,
+            listeners=network.listeners,
+            uses_https=config.is_ssl_enabled,
+            tls={} if network.tls_listeners is None else network.tls_listeners,
+            sasl=network.sasl,
+        )
+        # The coordinators start after the ACLs have been published to the authorizer.
+        gate = HttpAccessControl(config=config, security=security, is_loaded=lambda: self._coordinators is not None)
+        return security, gate
 
     async def _close_http_and_executors(self) -> None:
         await self._monitoring.close()

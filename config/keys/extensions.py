@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.config.definition import ConfigKey, ListOf, PatternValidator, Range
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
@@ -191,6 +191,34 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         MEDIUM,
         "Whether the HTTP server serves the status page at /.",
+    ),
+    broker_key(
+        "odradek.http.ssl.enable",
+        BOOLEAN,
+        False,
+        None,
+        MEDIUM,
+        "Whether the HTTP server requires TLS, except for /healthz and /readyz. It uses the ssl.* settings, which the "
+        "prefix listener.name.http. overrides.",
+    ),
+    broker_key(
+        "odradek.http.metrics.access",
+        STRING,
+        "authorized",
+        OneOf(("authorized", "open")),
+        MEDIUM,
+        "Who may read /metrics on a broker with an authorizer or a listener that authenticates clients. authorized "
+        "requires a login and DESCRIBE on the cluster and on all topics, groups and transactional ids. open lets "
+        "anyone read the metrics, which name topics, groups and clients.",
+    ),
+    broker_key(
+        "odradek.http.allow.plaintext.login",
+        BOOLEAN,
+        False,
+        None,
+        LOW,
+        "Whether the HTTP server accepts passwords and tokens without TLS from other hosts, such as a proxy that "
+        "terminates TLS. Loopback clients may always log in without TLS, unless odradek.http.ssl.enable is set.",
     ),
     broker_key(
         "odradek.log.dir.min.free.bytes",

@@ -407,9 +407,10 @@ groups:
           description: "A client lacks an ACL, or is probing resources that it may not access."
           runbook: docs/how-to/alerts.md#odradekoperationsdenied
       - alert: OdradekJwksRefreshFailing
-        expr: increase(odradek_security_jwks_refresh_failures_total{job="odradek"}[1h]) > 0
+        expr: rate(odradek_security_jwks_refresh_failures_total{job="odradek"}[2m]) > 0
+        for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} failed to refresh the token signing keys of {{ $labels.listener }}"
+          summary: "{{ $labels.instance }} cannot refresh the token signing keys of {{ $labels.listener }}"
           description: "The broker still uses its previous keys, so it rejects tokens signed with newer ones."
           runbook: docs/how-to/alerts.md#odradekjwksrefreshfailing

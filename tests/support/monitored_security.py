@@ -42,6 +42,9 @@ class FakeSecurity:
         self.authorizer.update({b"%d" % index: acl for index, acl in enumerate(acls)})
         return HttpUser(principal, "10.0.0.1", self.authorizer)
 
+    def is_secured(self) -> bool:
+        return True
+
     def describe_listeners(self) -> list[ListenerSecurity]:
         return [
             ListenerSecurity("CLIENT", "SASL_SSL", ("PLAIN", "OAUTHBEARER"), "CN=broker", CERTIFICATE_EXPIRY_MS),

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import struct
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from contextvars import ContextVar
+from functools import partial
 
 import tornado.platform.asyncio  # noqa: F401  (otherwise Tornado imports it on the event loop)
 from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
 from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
-from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
+from tornado.iostream import IOStream, SSLIOStream, StreamClosedError, UnsatisfiableReadError
 from tornado.log import gen_log
 
-Responder = Callable[[str, str, Mapping[str, str]], Awaitable[tuple[str, dict[str, str], bytes]]]
-"""Takes a request's method, target and headers; returns the response's status, headers and body."""
+_Response = tuple[str, dict[str, str], bytes]
+Responder = Callable[[bool, bytes | None, str, str, Mapping[str, str]], Awaitable[_Response]]
+"""Returns the status, headers and body of a response.
+
+Its arguments are whether the client uses TLS, its verified certificate, and the request's method, target and headers.
+"""
+
+_TLS_HANDSHAKE_RECORD = b"\x16"
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
 # because an application that embeds the broker may use Tornado too.
@@ -24,16 +32,48 @@ _is_broker_connection = ContextVar("is_broker_connection", default=False)
 gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connection.get())
 
 
-async def serve_request(sock: socket.socket, respond: Responder, max_header_bytes: int) -> None:
+async def serve_request(
+    sock: socket.socket, respond: Responder, max_header_bytes: int, tls_context: ssl.SSLContext | None
+) -> None:
     """Read a request, send the response and close the socket.
 
     Run this coroutine in its own task, because it sets a context variable. Cancel the task to disconnect the client.
+
+    Args:
+        sock: The accepted socket.
+        respond: Produces the response.
+        max_header_bytes: Size limit of the request's header.
+        tls_context: If given, clients may use TLS.
+
+    Raises:
+        OSError: The client disconnected, or the TLS handshake failed.
     """
     _is_broker_connection.set(True)
-    with closing(_ClientStream(sock, max_buffer_size=8 * max_header_bytes)) as stream:
+    stream: IOStream
+    if tls_context is not None and await _peek(sock) == _TLS_HANDSHAKE_RECORD:
+        tls_socket = tls_context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+        stream = _TlsClientStream(tls_socket, max_buffer_size=8 * max_header_bytes, ssl_options=tls_context)
+    else:
+        stream = _ClientStream(sock, max_buffer_size=8 * max_header_bytes)
+    with closing(stream):
+        certificate = None
+        if isinstance(stream, _TlsClientStream):
+            certificate = await stream.handshake()
         parameters = HTTP1ConnectionParameters(no_keep_alive=True, max_header_size=max_header_bytes)
         connection = HTTP1Connection(stream, is_client=False, params=parameters)
-        await connection.read_response(_RequestDelegate(connection, respond))  # on a server, this reads a request
+        delegate = _RequestDelegate(connection, partial(respond, isinstance(stream, SSLIOStream), certificate))
+        await connection.read_response(delegate)  # on a server, this reads a request
+
+
+async def _peek(sock: socket.socket) -> bytes:
+    """Wait for the client's first byte, and return it without consuming it."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock.fileno())
+    return sock.recv(1, socket.MSG_PEEK)
 
 
 class _ClientStream(IOStream):
@@ -46,8 +86,19 @@ class _ClientStream(IOStream):
         super().close_fd()
 
 
+class _TlsClientStream(_ClientStream, SSLIOStream):
+    async def handshake(self) -> bytes | None:
+        """Complete the TLS handshake and return the client's verified certificate, if it sent one."""
+        await self.wait_for_handshake()
+        if self.closed():
+            raise StreamClosedError
+        return self.socket.getpeercert(binary_form=True)
+
+
 class _RequestDelegate(HTTPMessageDelegate):
-    def __init__(self, connection: HTTP1Connection, respond: Responder) -> None:
+    def __init__(
+        self, connection: HTTP1Connection, respond: Callable[[str, str, Mapping[str, str]], Awaitable[_Response]]
+    ) -> None:
         self._connection = connection
         self._respond = respond
 

@@ -12,6 +12,8 @@ ReadinessCheck = Callable[[], str]
 ScrapeHandler = Callable[[str, str], Awaitable[tuple[str, bytes, bool]]]
 """Takes the Accept and Accept-Encoding headers; returns content type, body and whether it is gzipped."""
 
+METRICS_PATH = "/metrics"
+PROBE_PATHS = ("/healthz", "/readyz")
 NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 
@@ -41,4 +43,4 @@ def metrics_and_health_routes(
         reason = not_ready_reason()
         return text_response(f"not ready: {reason}", "503 Service Unavailable") if reason else text_response("ready")
 
-    return {"/metrics": metrics, "/healthz": healthz, "/readyz": readyz}
+    return {METRICS_PATH: metrics, "/healthz": healthz, "/readyz": readyz}

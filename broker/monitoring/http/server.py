@@ -2,6 +2,8 @@
 
 Each connection serves one GET or HEAD request. When MAX_CONNECTIONS or MAX_UNSENT_BYTES is reached, the server
 disconnects the client that has kept it waiting longest, so that slow clients cannot block health probes.
+
+With TLS enabled, the port still accepts plain HTTP, and the gate decides which requests are served without TLS.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import (
@@ -27,6 +29,9 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
 
+if TYPE_CHECKING:
+    import ssl
+
 logger = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 64
@@ -38,7 +43,16 @@ HEADER_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
 ALLOWED_METHODS = ("GET", "HEAD")
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
+LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
+
+
+class HttpPeer(NamedTuple):
+    """A client's connection. `certificate` is in DER format, and has been verified against the truststore."""
+
+    host: str
+    is_tls: bool = False
+    certificate: bytes | None = None
 
 
 class HttpUser(NamedTuple):
@@ -118,6 +132,19 @@ HttpRoutes = Mapping[str, HttpHandler]
 """Handlers by path. A top-level path with a trailing slash, such as "/topics/", also matches the paths below it."""
 
 
+class HttpGate(Protocol):
+    """Secures a server. It sees every request before a handler does."""
+
+    def get_tls_context(self) -> ssl.SSLContext | None:
+        """Return the context for a new connection, or None if TLS is disabled."""
+
+    def record_handshake_failure(self, host: str, error: OSError) -> None:
+        """Report a connection that failed before its request was read."""
+
+    async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
+        """Return the user who sent a request with this path and Authorization header, or raise HttpError."""
+
+
 def text_response(body: str, status: str = "200 OK") -> HttpResponse:
     """Build a response with one line of plain text.
 
@@ -144,9 +171,11 @@ class HttpServer:
     Args:
         routes: The handlers by path.
         not_found_hint: Body of the 404 response.
+        gate: Provides TLS and authentication. Without it, every client may do everything.
     """
 
-    def __init__(self, routes: HttpRoutes, not_found_hint: str) -> None:
+    def __init__(self, routes: HttpRoutes, not_found_hint: str, gate: HttpGate | None = None) -> None:
+        self._gate = gate
         self._routes = routes
         self._not_found_hint = not_found_hint
         self._listener: asyncio.Server | None = None
@@ -181,13 +210,13 @@ class HttpServer:
             await self._tasks.close()
             await listener.wait_closed()
 
-    def _accept(self, sock: socket.socket) -> None:
+    def _accept(self, sock: socket.socket, host: str) -> None:
         if len(self._connection_tasks) >= MAX_CONNECTIONS and self._waiting_connections:
             self._disconnect(next(iter(self._waiting_connections)))
         if len(self._connection_tasks) >= MAX_CONNECTIONS or self._listener is None:
             sock.close()
             return
-        task = self._connection_tasks[sock] = self._tasks.spawn("request", self._serve(sock))
+        task = self._connection_tasks[sock] = self._tasks.spawn("request", self._serve(sock, host))
         # Clean up in callbacks: a `finally` clause in _serve() would not run if the task is cancelled before it starts.
         task.add_done_callback(lambda _: self._disconnect(sock))
         task.add_done_callback(lambda _: sock.close())
@@ -218,7 +247,7 @@ class HttpServer:
                 self._disconnect(sock)
                 excess_bytes -= waiting.unsent_bytes
 
-    async def _serve(self, sock: socket.socket) -> None:
+    async def _serve(self, sock: socket.socket, host: str) -> None:
         async with self._import_lock:
             if not self._is_tornado_imported:
                 try:
@@ -231,15 +260,26 @@ class HttpServer:
                 self._is_tornado_imported = True
         from odradek.broker.monitoring.http.connection import serve_request
 
-        with suppress(OSError):  # the client disconnected
-            await serve_request(sock, partial(self._respond, sock), MAX_HEADER_BYTES)
+        tls_context = None if self._gate is None else self._gate.get_tls_context()
+        try:
+            await serve_request(sock, partial(self._respond, sock, host), MAX_HEADER_BYTES, tls_context)
+        except OSError as error:  # the client disconnected, or its TLS handshake failed
+            if self._gate is not None:
+                self._gate.record_handshake_failure(host, error)
 
     async def _respond(
-        self, sock: socket.socket, method: str, target: str, headers: Mapping[str, str]
+        self,
+        sock: socket.socket,
+        host: str,
+        is_tls: bool,
+        certificate: bytes | None,
+        method: str,
+        target: str,
+        headers: Mapping[str, str],
     ) -> tuple[str, dict[str, str], bytes]:
         self._cancel_client_timeout(sock)
         try:
-            response = await self._dispatch(method, target, headers)
+            response = await self._dispatch(HttpPeer(host, is_tls, certificate), method, target, headers)
         except HttpError as error:
             response = text_response(str(error), error.status)
         except Exception:
@@ -250,7 +290,7 @@ class HttpServer:
         self._start_client_timeout(sock, SEND_TIMEOUT_S, len(body))
         return response.status, _build_headers(response), body
 
-    async def _dispatch(self, method: str, target: str, headers: Mapping[str, str]) -> HttpResponse:
+    async def _dispatch(self, peer: HttpPeer, method: str, target: str, headers: Mapping[str, str]) -> HttpResponse:
         if method not in ALLOWED_METHODS:
             raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
         if len(target) > MAX_TARGET_LENGTH:
@@ -261,18 +301,25 @@ class HttpServer:
         handler = self._routes.get(path) or self._routes.get(path[: path.find("/", 1) + 1])
         if handler is None:
             raise HttpError("404 Not Found", self._not_found_hint)
-        return await handler(HttpRequest(path, query, headers.get("Accept", ""), headers.get("Accept-Encoding", "")))
+        user = HttpUser(host=peer.host)
+        if self._gate is not None:
+            user = await self._gate.admit(path, headers.get("Authorization", ""), peer)
+        return await handler(
+            HttpRequest(path, query, headers.get("Accept", ""), headers.get("Accept-Encoding", ""), user)
+        )
 
 
 class _Acceptor(asyncio.Protocol):
     """Takes each accepted socket away from its asyncio transport, because Tornado does its own socket I/O."""
 
-    def __init__(self, on_accept: Callable[[socket.socket], None]) -> None:
+    def __init__(self, on_accept: Callable[[socket.socket, str], None]) -> None:
         self._on_accept = on_accept
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        with suppress(OSError):  # out of file descriptors
-            self._on_accept(transport.get_extra_info("socket").dup())
+        address = transport.get_extra_info("peername")  # None if the client has already reset the connection
+        if address is not None:
+            with suppress(OSError):  # out of file descriptors
+                self._on_accept(transport.get_extra_info("socket").dup(), address[0])
         transport.close()
 
 
@@ -282,6 +329,7 @@ def _build_headers(response: HttpResponse) -> dict[str, str]:
         "Content-Length": str(len(response.body)),
         **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
         **({"Allow": ", ".join(ALLOWED_METHODS)} if response.status.startswith("405") else {}),
+        **({"WWW-Authenticate": LOGIN_CHALLENGE} if response.status.startswith("401") else {}),
         "Content-Security-Policy": response.content_security_policy,
         "X-Content-Type-Options": "nosniff",
         "Referrer-Policy": "no-referrer",

@@ -253,5 +253,5 @@ CASES = (
     Case("OdradekCertificateExpiryImminent", 10, {CERTIFICATE_EXPIRY: step_change(10, 90 * DAY_S, 0)}),
     Case("OdradekLoginsFailing", 20, {FAILED_LOGINS: growing_from(10, 600)}),
     Case("OdradekOperationsDenied", 20, {DENIALS: growing_from(10, 600)}),
-    Case("OdradekJwksRefreshFailing", 10, {JWKS_FAILURES: step_change(10, 0, 1)}),
+    Case("OdradekJwksRefreshFailing", 20, {JWKS_FAILURES: growing_from(10, 6)}),
 )

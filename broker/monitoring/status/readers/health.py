@@ -10,7 +10,7 @@ from odradek.broker.monitoring.components import Coordinators, MonitoredComponen
 from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
-from odradek.broker.monitoring.status.formatting import pluralize
+from odradek.broker.monitoring.status.formatting import format_time_until, pluralize
 from odradek.broker.monitoring.status.model import (
     BrokerHealth,
     BrokerInfo,
@@ -26,6 +26,7 @@ MAX_LISTED_ISSUES = 5
 SAMPLES_PER_MINUTE = 12
 """The number of traffic samples that cover the last minute."""
 LOW_DISK_SPACE_RATIO = 0.1
+CERTIFICATE_WARNING_MS = 14 * 86_400_000
 
 
 def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> BrokerSummary:
@@ -61,6 +62,7 @@ def _find_issues(components: MonitoredComponents, visibility: Visibility) -> Ite
     if visibility is Visibility.RESOURCES:
         return
     yield from _check_log_dirs(components, visibility)
+    yield from _check_certificates(components)
     if visibility is Visibility.CLUSTER:  # the other issues name or count partitions
         return
     yield from _check_partitions(components)
@@ -89,6 +91,16 @@ def _check_log_dirs(components: MonitoredComponents, visibility: Visibility) -> 
             free_ratio = space.usable_bytes / max(space.total_bytes, 1)
             if free_ratio < LOW_DISK_SPACE_RATIO:
                 yield HealthIssue(HealthLevel.WARNING, f"Log directory {log_dir.path} has {free_ratio:.0%} free space.")
+
+
+def _check_certificates(components: MonitoredComponents) -> Iterator[HealthIssue]:
+    now_ms = components.clock.now_ms()
+    for listener in () if components.security is None else components.security.describe_listeners():
+        expiry_ms, subject = listener.certificate_expiry_ms, f"The certificate of the listener {listener.name}"
+        if expiry_ms is not None and expiry_ms <= now_ms:
+            yield HealthIssue(HealthLevel.ERROR, f"{subject} has expired.")
+        elif expiry_ms is not None and expiry_ms - now_ms < CERTIFICATE_WARNING_MS:
+            yield HealthIssue(HealthLevel.WARNING, f"{subject} expires in {format_time_until(expiry_ms, now_ms)}.")
 
 
 def _check_partitions(components: MonitoredComponents) -> Iterator[HealthIssue]:

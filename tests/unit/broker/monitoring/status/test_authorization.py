@@ -27,7 +27,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.monitored_security import FakeSecurity, create_acl
+from tests.support.monitored_security import CERTIFICATE_EXPIRY_MS, FakeSecurity, create_acl
 from tests.support.partition_host import NOW_MS, topic_id_for
 from tests.support.status import StatusHarness, fake_move
 
@@ -132,6 +132,15 @@ async def test_broker_details_need_describe_on_the_cluster(
         for detail in (str(tmp_path), "127.0.0.1:9092", "CN=broker", "Requests"):
             assert (detail in "".join(pages.values())) == is_shown, detail
         assert "secret-0" not in "".join(pages.values())
+
+
+@pytest.mark.parametrize(("remaining_days", "level"), [(15, "ok"), (13, "warning"), (0, "error")])
+async def test_expiring_certificate_is_a_health_issue(
+    harness: StatusHarness, security: FakeSecurity, remaining_days: int, level: str
+) -> None:
+    harness.host.clock.wall_ms = CERTIFICATE_EXPIRY_MS - remaining_days * 86_400_000
+    status = json.loads(await get(harness, security.create_user(CLUSTER), "/status.json"))
+    assert status["broker"]["health"]["level"] == level
 
 
 async def test_only_requests_that_name_a_resource_are_audited(harness: StatusHarness, security: FakeSecurity) -> None:

@@ -1,0 +1,35 @@
+"""Requests to a broker's HTTP server, with optional TLS and credentials."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import ssl
+from contextlib import closing
+from typing import NamedTuple
+
+
+class HttpResult(NamedTuple):
+    """A response's status code, body and WWW-Authenticate header."""
+
+    status: int
+    text: str
+    challenge: str | None
+
+
+def basic(user: str, password: str) -> str:
+    """Return an Authorization header for HTTP Basic authentication."""
+    return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
+
+
+def http_get(port: int, path: str, authorization: str = "", *, tls: ssl.SSLContext | None = None) -> HttpResult:
+    """Send a GET request to a loopback port."""
+    connection = (
+        http.client.HTTPConnection("127.0.0.1", port, timeout=30)
+        if tls is None
+        else http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=tls)
+    )
+    with closing(connection):
+        connection.request("GET", path, headers={"Authorization": authorization} if authorization else {})
+        response = connection.getresponse()
+        return HttpResult(response.status, response.read().decode(), response.getheader("WWW-Authenticate"))
