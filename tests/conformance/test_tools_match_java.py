@@ -17,7 +17,7 @@ import pytest
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.record import Headers, iter_records
 from tests.support import cli
-from tests.support.broker import BrokerProcess, KafkaProcess
+from tests.support.broker import BrokerFactory, BrokerProcess, KafkaProcess
 from tests.support.broker_pair import BrokerPair
 from tests.support.raw_client import RawClient
 from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
@@ -27,6 +27,7 @@ pytestmark = pytest.mark.jvm
 SCRIPTS = {
     "topics": "kafka-topics",
     "configs": "kafka-configs",
+    "acls": "kafka-acls",
     "get-offsets": "kafka-get-offsets",
     "log-dirs": "kafka-log-dirs",
     "api-versions": "kafka-broker-api-versions",
@@ -142,9 +143,49 @@ configs --describe --entity-type ips
 configs --alter --ip 127.0.0.9 --delete-config connection_creation_rate
 configs --alter --entity-type users --entity-type clients --entity-name x --add-config producer_byte_rate=5
 """
+ACLS = """
+acls --add --allow-principal User:a --allow-principal User:b --operation Read --operation describeconfigs --topic <t>
+acls --add --allow-principal User:a --operation Read --operation Write --topic <t> --topic <t>-2
+acls --add --allow-principal User:* --deny-principal User:c --deny-host 10.0.0.1 --deny-host 10.0.0.2 --group <n>
+acls --add --allow-principal User:p --allow-host 10.0.0.3 --producer --idempotent --topic <t> --transactional-id <n>
+acls --add --allow-principal User:q --consumer --topic <t> --group <n> --resource-pattern-type PREFIXED
+acls --add --allow-principal User:r --producer --consumer --topic <t>-3 --group <n>-3 --cluster
+acls --add --allow-principal User:a --operation Alter --cluster
+acls --add --allow-principal User:a --operation CreateTokens --user-principal User:<n>
+acls --add --allow-principal User:a --operation Describe --delegation-token <n> --topic *
+acls --list
+acls --list --topic <t>
+acls --list --topic <t> --group <n> --resource-pattern-type any
+acls --list --topic <t>-2 --resource-pattern-type match
+acls --list --cluster
+acls --list --principal User:q
+acls --list --principal User:none --topic <t>
+acls --add --topic <t>
+acls --add --allow-principal User:a
+acls --add --allow-principal a --topic <t>
+acls --add --allow-principal User:a --operation Write --group <n>
+acls --add --allow-principal User:a --operation Fly --topic <t>
+acls --add --allow-principal User:a --topic <t> --resource-pattern-type match
+acls --add --allow-principal User:a --cluster --resource-pattern-type prefixed
+acls --add --allow-principal User:a --producer --group <n>
+acls --add --allow-principal User:a --producer --topic <t> --operation Read
+acls --add --allow-principal User:a --idempotent --topic <t>
+acls --add --allow-principal User:a --consumer --topic <t>
+acls --add --allow-principal User:a --consumer --topic <t> --group <n> --cluster
+acls --add --principal User:a --topic <t>
+acls --list --allow-principal User:a
+acls --list --add
+acls --remove --force --allow-principal User:a --operation Read --topic <t>
+acls --remove --force --allow-principal User:p --allow-host 10.0.0.3 --producer --idempotent --topic <t>
+acls --remove --force --topic <t>-2 --resource-pattern-type match
+acls --list
+acls --remove --force --topic <t> --topic <t>-3 --group <n> --group <n>-3 --resource-pattern-type any
+acls --remove --force --cluster --transactional-id <n> --user-principal User:<n> --delegation-token <n>
+acls --list
+"""
 
 ToolRunner = Callable[..., CommandResult]
-MUTATING_ACTIONS = {"--create", "--alter", "--delete"}
+MUTATING_ACTIONS = {"--create", "--alter", "--delete", "--add", "--remove"}
 
 
 def run_script(
@@ -168,7 +209,15 @@ def normalize_output(text: str, name: str) -> str:
     text = re.sub(r"TopicId: \S+", "TopicId: <id>", text.replace(f"{name}t", "<t>").replace(f"{name}n", "<n>"))
     text = re.sub(r"(?<=Configs: )\S+", lambda match: ",".join(sorted(match[0].split(","))), text)
     text = re.sub(r"(?<= are )\S+=.*", lambda match: ", ".join(sorted(match[0].split(", "))), text)
+    if "ResourcePattern(" in text:
+        return sort_acls(text)
     return re.sub(r'\{"brokers".*\}', lambda match: sort_log_dirs_json(json.loads(match[0])), text)
+
+
+def sort_acls(text: str) -> str:
+    """Sort the entries of each resource, and the resources."""
+    text = re.sub(r"(\t\(principal=.*\n)+", lambda match: "".join(sorted(match[0].splitlines(keepends=True))), text)
+    return "".join(sorted(re.split(r"^(?=Acl |Adding |Current )", text, flags=re.MULTILINE)))
 
 
 def sort_log_dirs_json(output: Any) -> str:
@@ -220,6 +269,13 @@ def test_output_matches_java_tools(
 
 def test_broker_config_output_matches_java_tool(pair: BrokerPair, tool_host: ToolHost, unique: str) -> None:
     mismatches = differences(pair.ours, tool_host, BROKER_CONFIGS, unique)
+    assert not mismatches, "\n".join(mismatches)
+
+
+def test_acls_output_matches_java_tool(broker_factory: BrokerFactory, tool_host: ToolHost, unique: str) -> None:
+    authorizer = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+    broker = broker_factory({"authorizer.class.name": authorizer, "super.users": "User:ANONYMOUS"})
+    mismatches = differences(broker, tool_host, ACLS, unique)
     assert not mismatches, "\n".join(mismatches)
 
 

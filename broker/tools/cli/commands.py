@@ -38,6 +38,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
         (
             Command("topics", "list, create, describe, alter and delete topics", "kafka-topics.sh"),
             Command("configs", "describe and alter configs and quotas", "kafka-configs.sh"),
+            Command("acls", "add, remove and list ACLs", "kafka-acls.sh"),
             Command(
                 "groups",
                 "manage consumer groups and their offsets",

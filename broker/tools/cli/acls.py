@@ -1,0 +1,402 @@
+"""`odradek acls`: add, remove and list ACLs, like kafka-acls.sh. Resources and entries are printed in sorted order."""
+
+from __future__ import annotations
+
+import sys
+from argparse import SUPPRESS, Namespace
+from collections.abc import Iterable, Sequence
+from itertools import product
+from typing import Any, NamedTuple
+
+from odradek.broker.security.acl import (
+    CLUSTER_RESOURCE_NAME,
+    SUPPORTED_PERMISSIONS,
+    WILDCARD,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    ResourceType,
+)
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import (
+    CommandParser,
+    check_allowed_options,
+    check_mutually_exclusive,
+    option_dest,
+    require_one_action,
+)
+from odradek.broker.tools.cli.output import print_json
+from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.tools.client.errors import ClientError, raise_for_error
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
+from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
+from odradek.protocol.messages.describe_acls import DescribeAclsRequest
+
+RESOURCE_OPTIONS = {
+    "topic": ResourceType.TOPIC,
+    "group": ResourceType.GROUP,
+    "transactional-id": ResourceType.TRANSACTIONAL_ID,
+    "delegation-token": ResourceType.DELEGATION_TOKEN,
+    "user-principal": ResourceType.USER,
+}
+ENTRY_OPTIONS = ("producer", "consumer", "allow-principal", "allow-host", "deny-principal", "deny-host")
+ALLOWED_ACTIONS = {"principal": ("list",), **dict.fromkeys(ENTRY_OPTIONS, ("add", "remove"))}
+OPERATIONS = {
+    operation.name.title().replace("_", ""): operation for operation in AclOperation if operation != AclOperation.ANY
+}
+VALID_OPERATIONS = {
+    **{type_: tuple(row.operation for row in rows) for type_, rows in SUPPORTED_PERMISSIONS.items()},
+    ResourceType.TRANSACTIONAL_ID: (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.TWO_PHASE_COMMIT),
+    ResourceType.DELEGATION_TOKEN: (AclOperation.DESCRIBE,),
+    ResourceType.USER: (AclOperation.CREATE_TOKENS, AclOperation.DESCRIBE_TOKENS),
+}
+ROLE_OPERATIONS = {
+    ("producer", ResourceType.TOPIC): (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.CREATE),
+    ("producer", ResourceType.TRANSACTIONAL_ID): (AclOperation.WRITE, AclOperation.DESCRIBE),
+    ("idempotent", ResourceType.CLUSTER): (AclOperation.IDEMPOTENT_WRITE,),
+    ("consumer", ResourceType.TOPIC): (AclOperation.READ, AclOperation.DESCRIBE),
+    ("consumer", ResourceType.GROUP): (AclOperation.READ,),
+}
+"""The operations that each convenience option stands for, by resource type."""
+
+
+class ResourcePattern(NamedTuple):
+    """The resources that an ACL applies to, or a filter on them. In a filter, a name of None matches every name."""
+
+    resource_type: ResourceType
+    name: str | None
+    pattern_type: PatternType
+
+    def __str__(self) -> str:
+        return (
+            f"ResourcePattern(resourceType={self.resource_type.name}, name={self.name}, "
+            f"patternType={self.pattern_type.name})"
+        )
+
+
+class AccessControlEntry(NamedTuple):
+    """Who is allowed or denied an operation. In a filter, None matches every principal or host."""
+
+    principal: str | None
+    host: str | None
+    operation: AclOperation
+    permission_type: AclPermissionType
+
+    def __str__(self) -> str:
+        return (
+            f"(principal={self.principal}, host={self.host}, operation={self.operation.name}, "
+            f"permissionType={self.permission_type.name})"
+        )
+
+
+AclsByResource = dict[ResourcePattern, set[AccessControlEntry]]
+
+ANY_RESOURCE = ResourcePattern(ResourceType.ANY, None, PatternType.ANY)
+ANY_ENTRY = AccessControlEntry(None, None, AclOperation.ANY, AclPermissionType.ANY)
+CLUSTER = ResourcePattern(ResourceType.CLUSTER, CLUSTER_RESOURCE_NAME, PatternType.LITERAL)
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit status."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    action = require_one_action(parser, options, "list", "add", "remove")
+    _validate_options(parser, options, action)
+    if action == "list":
+        principals = _parse_principals(options.principal)
+        with open_client(options) as client:
+            acls = _describe(client, _select_resources(options) or [ANY_RESOURCE])
+        _print_listing(acls, principals, as_json=options.json)
+        return 0
+    requested = _requested_acls(parser, options)
+    with open_client(options) as client:
+        changed = (_add if action == "add" else _remove)(client, requested, options)
+    if options.json:
+        _print_as_json("added" if action == "add" else "removed", changed)
+    return 0
+
+
+# --- options
+
+
+def _build_parser() -> CommandParser:
+    parser = CommandParser("acls", "Add, remove and list access control lists (ACLs).")
+    add_connection_options(parser)
+    add = parser.add_argument
+    add("--bootstrap-controller", help=SUPPRESS)
+    add("--list", action="store_true", help="list the ACLs of the given resources, or all ACLs")
+    add("--add", action="store_true", help="add ACLs")
+    add("--remove", action="store_true", help="remove the given ACLs, or all ACLs of the given resources")
+    add("--cluster", action="store_true", help="select the cluster resource")
+    for name in RESOURCE_OPTIONS:
+        add(f"--{name}", action="append", default=[], metavar="NAME", help="resource name; * means all (repeatable)")
+    add(
+        "--resource-pattern-type",
+        type=str.lower,
+        choices=[pattern_type.name.lower() for pattern_type in PatternType],
+        default="literal",
+        help="how names are matched (default: literal); --list and --remove also accept any, which selects both "
+        "literal and prefixed patterns, and match, which selects every ACL that applies to the resource",
+    )
+    for name, metavar, help_text in (
+        ("operation", "OPERATION", f"one of {', '.join(OPERATIONS)} (default: All)"),
+        ("allow-principal", "TYPE:NAME", "principal to allow, e.g. User:alice or User:*"),
+        ("allow-host", "IP", "client address that --allow-principal applies to (default: *)"),
+        ("deny-principal", "TYPE:NAME", "principal to deny; a denial overrides every allow rule"),
+        ("deny-host", "IP", "client address that --deny-principal applies to (default: *)"),
+        ("principal", "TYPE:NAME", "list only this principal's ACLs"),
+    ):
+        add(f"--{name}", action="append", default=[], metavar=metavar, help=f"{help_text} (repeatable)")
+    add(
+        "--producer",
+        action="store_true",
+        help="Write, Describe and Create on the topics; Write and Describe on the transactional IDs",
+    )
+    add("--idempotent", action="store_true", help="with --producer, also IdempotentWrite on the cluster")
+    add("--consumer", action="store_true", help="Read and Describe on the topics; Read on the groups")
+    add("--force", action="store_true", help="remove without asking for confirmation")
+    return parser
+
+
+def _validate_options(parser: CommandParser, options: Namespace, action: str) -> None:
+    if options.bootstrap_controller is not None:
+        raise CommandError("--bootstrap-controller is not supported; use --bootstrap-server")
+    check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
+    for role in ("producer", "consumer"):
+        check_mutually_exclusive(parser, options, role, "operation", "deny-principal", "deny-host")
+    if options.producer and not options.topic:
+        parser.error("With --producer you must specify a --topic")
+    if options.idempotent and not options.producer:
+        parser.error("--idempotent requires --producer")
+    if options.consumer and not (options.topic and options.group):
+        parser.error("With --consumer you must specify a --topic and a --group")
+    if options.consumer and not options.producer:
+        check_mutually_exclusive(parser, options, "consumer", "cluster", "transactional-id")
+    if options.add and options.resource_pattern_type not in ("literal", "prefixed"):
+        parser.error("--add requires a --resource-pattern-type of literal or prefixed")
+
+
+def _select_resources(options: Namespace) -> list[ResourcePattern]:
+    pattern_type = PatternType[options.resource_pattern_type.upper()]
+    resources = {
+        ResourcePattern(type_, name if type_ == ResourceType.TRANSACTIONAL_ID else name.strip(), pattern_type)
+        for option, type_ in RESOURCE_OPTIONS.items()
+        for name in getattr(options, option_dest(option))
+    }
+    if options.idempotent or (options.cluster and pattern_type == PatternType.LITERAL):
+        resources.add(CLUSTER)
+    return sorted(resources)
+
+
+def _requested_acls(parser: CommandParser, options: Namespace) -> AclsByResource:
+    """Return the ACLs to add or remove. For --remove, a resource without entries stands for all its ACLs."""
+    resources = _select_resources(options)
+    if not resources:
+        parser.error("You must provide at least one resource, such as --topic, --group or --cluster")
+    roles = [role for role in ("producer", "idempotent", "consumer") if getattr(options, role)]
+    acls: AclsByResource = {}
+    for resource in resources:
+        type_ = resource.resource_type
+        if roles:
+            operations = [operation for role in roles for operation in ROLE_OPERATIONS.get((role, type_), ())]
+        else:
+            operations = [_parse_operation(parser, name, type_) for name in options.operation] or [AclOperation.ALL]
+        if operations:
+            acls[resource] = _build_entries(options, operations)
+    if options.add and not all(acls.values()):
+        parser.error("You must specify one of: --allow-principal, --deny-principal")
+    return acls
+
+
+def _build_entries(options: Namespace, operations: list[AclOperation]) -> set[AccessControlEntry]:
+    return {
+        AccessControlEntry(principal, host.strip(), operation, permission_type)
+        for permission_type, principals, hosts in (
+            (AclPermissionType.ALLOW, options.allow_principal, options.allow_host),
+            (AclPermissionType.DENY, options.deny_principal, options.deny_host),
+        )
+        for principal, host, operation in product(_parse_principals(principals), hosts or [WILDCARD], operations)
+    }
+
+
+def _parse_operation(parser: CommandParser, text: str, resource_type: ResourceType) -> AclOperation:
+    valid = {
+        name: operation
+        for name, operation in OPERATIONS.items()
+        if operation == AclOperation.ALL or operation in VALID_OPERATIONS[resource_type]
+    }
+    for name, operation in valid.items():
+        if name.lower() == text.strip().lower():
+            return operation
+    parser.error(f"ResourceType {resource_type.name} only supports operations {', '.join(valid)}")
+
+
+def _parse_principals(texts: list[str]) -> list[str]:
+    for text in texts:
+        if ":" not in text:
+            raise CommandError(f"Invalid principal {text[:80]!r}: expected type:name, such as User:alice")
+    return sorted({text.strip() for text in texts})
+
+
+# --- actions
+
+
+def _describe(client: ClusterClient, filters: Iterable[ResourcePattern]) -> AclsByResource:
+    acls: AclsByResource = {}
+    for resource_filter in filters:
+        response = client.request_with_retries(
+            DescribeAclsRequest(
+                resource_type_filter=resource_filter.resource_type,
+                resource_name_filter=resource_filter.name,
+                pattern_type_filter=resource_filter.pattern_type,
+                principal_filter=None,
+                host_filter=None,
+                operation=AclOperation.ANY,
+                permission_type=AclPermissionType.ANY,
+            )
+        )
+        _raise_for_results([response])
+        for resource in response.resources:
+            for acl in resource.acls:
+                _collect(acls, resource, acl)
+    return acls
+
+
+def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
+    """Create the ACLs that do not exist yet, and return them."""
+    added: AclsByResource = {}
+    for resource, entries in requested.items():
+        existing = entries & _describe(client, [resource]).get(resource, set())
+        added[resource] = entries - existing
+        if not options.json:
+            for entry in sorted(existing):
+                print(f"Acl (pattern={resource}, entry={entry}) already exists.")
+        if not added[resource]:
+            continue
+        if not options.json:
+            print(f"Adding ACLs for resource `{resource}`: \n {_format_entries(added[resource])}\n")
+        creations = [
+            AclCreation(
+                resource_type=resource.resource_type,
+                resource_name=resource.name or "",
+                resource_pattern_type=resource.pattern_type,
+                **entry._asdict(),
+            )
+            for entry in sorted(added[resource])
+        ]
+        response = client.request_with_retries(
+            CreateAclsRequest(creations=creations),
+            get_error_codes=lambda response: [result.error_code for result in response.results],
+        )
+        _raise_for_results(response.results)
+    return added
+
+
+def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace) -> AclsByResource:
+    """Delete the matching ACLs of each resource that the user confirms, and return them."""
+    removed: AclsByResource = {}
+    for resource, entries in requested.items():
+        if not options.force and not _confirm_removal(resource, entries, as_json=options.json):
+            continue
+        filters = [
+            DeleteAclsFilter(
+                resource_type_filter=resource.resource_type,
+                resource_name_filter=resource.name,
+                pattern_type_filter=resource.pattern_type,
+                principal_filter=entry.principal,
+                host_filter=entry.host,
+                operation=entry.operation,
+                permission_type=entry.permission_type,
+            )
+            for entry in sorted(entries) or [ANY_ENTRY]
+        ]
+        response = client.request_with_retries(
+            DeleteAclsRequest(filters=filters),
+            get_error_codes=lambda response: [result.error_code for result in response.filter_results],
+        )
+        matches = [acl for result in response.filter_results for acl in result.matching_acls]
+        _raise_for_results([*response.filter_results, *matches])
+        for acl in matches:
+            _collect(removed, acl, acl)
+    return removed
+
+
+def _confirm_removal(resource: ResourcePattern, entries: set[AccessControlEntry], *, as_json: bool) -> bool:
+    what = f"remove ACLs: \n {_format_entries(entries)}\n from" if entries else "delete all ACLs for"
+    stream = sys.stderr if as_json else sys.stdout
+    print(f"Are you sure you want to {what} resource filter `{resource}`? (y/n)", file=stream, flush=True)
+    reply = sys.stdin.readline()
+    if not reply:
+        raise CommandError("No confirmation on standard input; use --force to remove ACLs without asking")
+    return reply.strip().lower() == "y"
+
+
+def _raise_for_results(results: Iterable[Any]) -> None:
+    """Raise for the first error. Kafka's message for a denial is a dump of the request, so the default replaces it."""
+    for result in results:
+        is_denied = result.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+        raise_for_error(result.error_code, None if is_denied else result.error_message)
+
+
+def _collect(acls: AclsByResource, resource: Any, entry: Any) -> None:
+    """Add an ACL from a response."""
+    try:
+        acls.setdefault(
+            ResourcePattern(
+                ResourceType(resource.resource_type), resource.resource_name, PatternType(resource.pattern_type)
+            ),
+            set(),
+        ).add(
+            AccessControlEntry(
+                entry.principal, entry.host, AclOperation(entry.operation), AclPermissionType(entry.permission_type)
+            )
+        )
+    except ValueError as error:
+        raise ClientError(f"The broker returned an unknown kind of ACL: {error}") from error
+
+
+# --- output
+
+
+def _print_listing(acls: AclsByResource, principals: list[str], *, as_json: bool) -> None:
+    if as_json:
+        _print_as_json("acls", _filter_by_principal(acls, principals) if principals else acls)
+    elif not principals:
+        _print_resources(acls)
+    else:
+        for principal in principals:
+            print(f"ACLs for principal `{principal}`")
+            _print_resources(_filter_by_principal(acls, [principal]))
+
+
+def _filter_by_principal(acls: AclsByResource, principals: list[str]) -> AclsByResource:
+    return {resource: {entry for entry in acls[resource] if entry.principal in principals} for resource in acls}
+
+
+def _print_resources(acls: AclsByResource) -> None:
+    for resource in sorted(acls):
+        if acls[resource]:
+            print(f"Current ACLs for resource `{resource}`:\n{_format_entries(acls[resource])}\n")
+
+
+def _format_entries(entries: set[AccessControlEntry]) -> str:
+    return "\n".join(f"\t{entry}" for entry in sorted(entries))
+
+
+def _print_as_json(key: str, acls: AclsByResource) -> None:
+    rows = [
+        {
+            "resourceType": resource.resource_type.name,
+            "name": resource.name,
+            "patternType": resource.pattern_type.name,
+            "principal": entry.principal,
+            "host": entry.host,
+            "operation": entry.operation.name,
+            "permissionType": entry.permission_type.name,
+        }
+        for resource in sorted(acls)
+        for entry in sorted(acls[resource])
+    ]
+    print_json({key: rows})
