@@ -140,7 +140,8 @@ def _look_up_offsets(
     client: ClusterClient, partitions: list[TopicPartition], timestamp: int
 ) -> dict[TopicPartition, int]:
     offsets = {}
-    for partition, (error, offset) in list_offsets(client, dict.fromkeys(partitions, timestamp)).items():
+    results = list_offsets(client, dict.fromkeys(partitions, timestamp), wait_if_offline=False)
+    for partition, (error, offset) in results.items():
         if error is not None:
             print(f"Skip getting offsets for topic-partition {partition} due to error: {error}", file=sys.stderr)
         elif offset is not None and offset != NO_OFFSET:

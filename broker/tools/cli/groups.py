@@ -34,7 +34,7 @@ from odradek.broker.tools.client.groups import (
     fetch_committed_offsets,
     list_groups,
 )
-from odradek.broker.tools.client.offsets import NO_OFFSET, OffsetResults, end_offsets, list_offsets, start_offsets
+from odradek.broker.tools.client.offsets import LATEST, NO_OFFSET, OffsetResults, end_offsets, list_offsets, start_offsets
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.errors import ErrorCode
 
@@ -610,7 +610,8 @@ def _offset_rows(client: ClusterClient, group: ConsumerGroupDescription) -> list
     committed = fetch_committed_offsets(client, group.group_id)
     owners = {tp: member for member in group.members for tp in member.partitions}
     partitions = list(dict.fromkeys([*owners, *committed]))
-    log_end_offsets = {tp: offset for tp, (error, offset) in end_offsets(client, partitions).items() if error is None}
+    results = list_offsets(client, dict.fromkeys(partitions, LATEST), wait_if_offline=False)
+    log_end_offsets = {tp: offset for tp, (error, offset) in results.items() if error is None}
     partition_counts = {member.member_id: len(member.partitions) for member in group.members}
 
     def sort_key(partition: TopicPartition) -> tuple[int, str, TopicPartition]:

@@ -43,6 +43,7 @@ T = TypeVar("T")
 
 GROUP_KEY_TYPE = 0
 """FindCoordinator key type for groups."""
+OFFLINE_ERRORS = (ErrorCode.LEADER_NOT_AVAILABLE, ErrorCode.KAFKA_STORAGE_ERROR)
 
 PartitionResult = tuple[TopicPartition, int, T]
 """A (partition, error code, value) entry from a response."""
@@ -236,6 +237,8 @@ class ClusterClient:
         partitions: Iterable[TopicPartition],
         build_request: Callable[[list[TopicPartition]], Any],
         parse_response: Callable[[Any], Iterable[PartitionResult[T]]],
+        *,
+        wait_if_offline: bool = True,
     ) -> dict[TopicPartition, tuple[ResponseError | None, T | None]]:
         """Send one request per partition leader, retrying partitions with retriable errors.
 
@@ -243,6 +246,7 @@ class ClusterClient:
             partitions: The partitions to query.
             build_request: Builds the request for one leader's partitions.
             parse_response: Extracts the per-partition results from a response.
+            wait_if_offline: Whether to retry partitions that have no leader or are in a failed log directory.
 
         Returns:
             For each partition, its final error (None on success) and the value from its last response.
@@ -269,7 +273,7 @@ class ClusterClient:
                 outcomes.update((partition, (missing_error, None)) for partition in leader_partitions)
                 for partition, code, value in parse_response(response):
                     outcomes[partition] = ResponseError(code) if code else None, value
-            pending = [partition for partition in pending if _should_retry_partition(outcomes[partition][0])]
+            pending = [tp for tp in pending if _should_retry_partition(outcomes[tp][0], wait_if_offline)]
             if pending and not backoff.can_retry():
                 if failure is not None:
                     raise failure
@@ -412,5 +416,7 @@ def _should_retry_code(code: int) -> bool:
     return is_retriable(code) and code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def _should_retry_partition(error: ResponseError | None) -> bool:
-    return error is not None and not isinstance(error, UnknownPartitionError) and is_retriable(error.code)
+def _should_retry_partition(error: ResponseError | None, wait_if_offline: bool) -> bool:
+    if error is None or isinstance(error, UnknownPartitionError):
+        return False
+    return is_retriable(error.code) and (wait_if_offline or error.code not in OFFLINE_ERRORS)

@@ -554,7 +554,7 @@ class SimpleConsumer:
         offsets = {}
         timestamps = dict.fromkeys(partitions, timestamp)
         for partition, (error, offset) in list_offsets(
-            self._client, timestamps, isolation_level=self._isolation_level
+            self._client, timestamps, isolation_level=self._isolation_level, wait_if_offline=False
         ).items():
             if error is not None and not is_retriable(error.code):
                 raise error

@@ -25,7 +25,11 @@ OffsetResults = dict[TopicPartition, tuple[ResponseError | None, int | None]]
 
 
 def list_offsets(
-    client: ClusterClient, timestamps: Mapping[TopicPartition, int], *, isolation_level: int = 0
+    client: ClusterClient,
+    timestamps: Mapping[TopicPartition, int],
+    *,
+    isolation_level: int = 0,
+    wait_if_offline: bool = True,
 ) -> OffsetResults:
     """Look up partition offsets by timestamp.
 
@@ -33,6 +37,7 @@ def list_offsets(
         client: Cluster client.
         timestamps: LATEST, EARLIEST or epoch milliseconds, by partition.
         isolation_level: 0 for read_uncommitted, 1 for read_committed.
+        wait_if_offline: Whether to retry offline partitions until the timeout, instead of returning their error.
 
     Returns:
         An (error, offset) pair for each partition. The error is None on success.
@@ -54,7 +59,7 @@ def list_offsets(
             timeout_ms=int(client.config.request_timeout_s * 1000),
         )
 
-    return client.request_from_leaders(timestamps, build_request, _partition_results)
+    return client.request_from_leaders(timestamps, build_request, _partition_results, wait_if_offline=wait_if_offline)
 
 
 def end_offsets(client: ClusterClient, partitions: Iterable[TopicPartition]) -> OffsetResults:

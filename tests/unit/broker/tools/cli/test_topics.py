@@ -174,6 +174,18 @@ def test_get_offsets_skips_failed_partition_with_warning():
     assert result.err.startswith("Skip getting offsets for topic-partition t-1 due to error: ")
 
 
+@pytest.mark.parametrize("leader", [-1, 1], ids=["no-leader", "storage-error"])
+@pytest.mark.parametrize("command_line", ["get-offsets", "consume --topic t --timeout-ms 0"])
+def test_offline_partition_is_not_retried(command_line: str, leader: int):
+    row = ListOffsetsPartitionResponse(partition_index=0, error_code=ErrorCode.KAFKA_STORAGE_ERROR)
+    response = ListOffsetsResponse(topics=[ListOffsetsTopicResponse(name="t", partitions=[row])])
+    with ScriptedBroker({ApiKey.LIST_OFFSETS: lambda _: response}) as peer:
+        peer.handlers[ApiKey.METADATA] = lambda _: peer.metadata([topic("t", (leader, [1], [1]))])
+        result = cli.run_unchecked(*command_line.split(), bootstrap=peer.address)
+    assert (result.code, result.out) == (0, "")
+    assert len(peer.requests(ApiKey.METADATA)) == 2, "one to list the partitions and one to find their leaders"
+
+
 def test_log_dirs_reports_java_exception_name():
     results = [DescribeLogDirsResult(error_code=ErrorCode.KAFKA_STORAGE_ERROR, log_dir="/d")]
     with ScriptedBroker({ApiKey.DESCRIBE_LOG_DIRS: lambda _: DescribeLogDirsResponse(results=results)}) as peer:
