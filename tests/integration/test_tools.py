@@ -275,11 +275,11 @@ def test_offsets_by_time(bootstrap: str, topic: str) -> None:
     assert [row["offset"] for row in by_time] == [0] and after == []
 
 
-def test_unsupported_security_protocol_is_rejected(bootstrap: str, tmp_path) -> None:
+def test_unsupported_sasl_mechanism_is_rejected(bootstrap: str, tmp_path) -> None:
     path = tmp_path / "client.properties"
-    path.write_text("security.protocol=SASL_SSL\nsasl.mechanism=PLAIN\n")
+    path.write_text("security.protocol=SASL_SSL\nsasl.mechanism=GSSAPI\n")
     error_text = cli.run_expecting_error("topics", "--list", "--command-config", str(path), bootstrap=bootstrap)
-    assert error_text == "security.protocol=SASL_SSL is not supported by this tool: only PLAINTEXT is"
+    assert error_text.startswith("sasl.mechanism=GSSAPI is not supported")
     assert "No such file" in cli.run_expecting_error(
         "topics", "--list", "--command-config", "/nowhere", bootstrap=bootstrap
     )

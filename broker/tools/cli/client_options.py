@@ -48,7 +48,7 @@ def add_connection_options(
         *config_aliases,
         dest="command_config",
         metavar="FILE",
-        help="client properties file (e.g. client.id, request.timeout.ms, default.api.timeout.ms)",
+        help="client properties file (e.g. security.protocol, ssl.*, sasl.*, client.id, request.timeout.ms)",
     )
     parser.add_argument("--json", action="store_true", help="print output as JSON")
 
@@ -70,7 +70,12 @@ def open_client(
     if properties is None:
         properties = read_property_file(options.command_config)
     try:
-        with ClusterClient(options.bootstrap_server, parse_client_config(properties, defaults)) as client:
+        config = parse_client_config(properties, defaults)
+        if "security.protocol" in properties:
+            from odradek.broker.tools.client.security import with_security  # slow to import
+
+            config = with_security(config, properties)
+        with ClusterClient(options.bootstrap_server, config) as client:
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error

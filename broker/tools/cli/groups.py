@@ -34,7 +34,14 @@ from odradek.broker.tools.client.groups import (
     fetch_committed_offsets,
     list_groups,
 )
-from odradek.broker.tools.client.offsets import LATEST, NO_OFFSET, OffsetResults, end_offsets, list_offsets, start_offsets
+from odradek.broker.tools.client.offsets import (
+    LATEST,
+    NO_OFFSET,
+    OffsetResults,
+    end_offsets,
+    list_offsets,
+    start_offsets,
+)
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.errors import ErrorCode
 

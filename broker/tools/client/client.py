@@ -292,6 +292,8 @@ class ClusterClient:
             leader = cluster.leader(partition)
             if leader != NO_LEADER:
                 by_leader.setdefault(leader, []).append(partition)
+            elif (denial := cluster.authorization_error(partition.topic)) is not None:
+                outcomes[partition] = denial, None
             elif cluster.partition(partition) is not None:
                 outcomes[partition] = ResponseError(ErrorCode.LEADER_NOT_AVAILABLE), None
             else:
@@ -337,7 +339,7 @@ class ClusterClient:
                 if not any(map(is_retriable, get_error_codes(response))) or not backoff.can_retry():
                     return response
             except BrokerConnectionError:
-                if not backoff.can_retry():
+                if not self._brokers or not backoff.can_retry():  # without brokers, bootstrapping has failed
                     raise
             self._coordinators.pop((key_type, key), None)
             backoff.sleep()

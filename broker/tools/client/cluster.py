@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from odradek.broker.tools.client.errors import ResponseError, format_error_code
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
 
 NO_LEADER = -1
@@ -42,6 +44,17 @@ class ClusterMetadata:
             for broker in response.brokers
         }
         self.topics: dict[str, MetadataResponseTopic] = {topic.name: topic for topic in response.topics if topic.name}
+
+    def authorization_error(self, topic: str) -> ResponseError | None:
+        """Return the error to report if the client may not describe a topic, or None.
+
+        Args:
+            topic: Name of a topic that the Metadata request listed.
+        """
+        code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        if topic not in self.topics or self.topics[topic].error_code != code:
+            return None
+        return ResponseError(code, f"Topic {topic}: {format_error_code(code)}")
 
     def partition(self, partition: TopicPartition) -> MetadataResponsePartition | None:
         """Return a partition's metadata, or None if the topic or partition is unknown.

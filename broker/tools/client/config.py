@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Generator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.tools.client.errors import ClientError
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
 
 MAX_RESPONSE_BYTES = 256 << 20
 """No tool requests this much data, so a larger size prefix means that the peer is not a Kafka broker."""
@@ -17,9 +20,19 @@ MAX_TIMEOUT_MS = (1 << 31) - 1
 MAX_TIMEOUT_DIGITS = 20
 """A timeout with more digits is rejected without being parsed, because int() raises on very long input."""
 
+SaslExchange = Generator[bytes, bytes, None]
+"""One login. It yields each message for the broker, receives the reply, and ends when the login is complete."""
+
+
+class SaslLogin(NamedTuple):
+    """A SASL mechanism with its credentials."""
+
+    mechanism: str
+    start: Callable[[], SaslExchange]
+
 
 class ClientConfig(NamedTuple):
-    """Client id, timeouts and limits, with an injectable clock."""
+    """Client id, timeouts, limits and security settings, with an injectable clock."""
 
     client_id: str = "odradek"
     request_timeout_s: float = 30.0
@@ -29,6 +42,10 @@ class ClientConfig(NamedTuple):
     connect_timeout_s: float = 10.0
     """Timeout for connecting to one address (`socket.connection.setup.timeout.ms`)."""
     max_response_bytes: int = MAX_RESPONSE_BYTES
+    ssl_context: SSLContext | None = None
+    """None connects without TLS."""
+    sasl: SaslLogin | None = None
+    """None connects without SASL."""
     now_s: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
 
@@ -37,15 +54,12 @@ def parse_client_config(properties: Mapping[str, str], defaults: ClientConfig | 
     """Return the configuration described by Java client properties.
 
     Args:
-        properties: Client properties. Unsupported keys are ignored.
+        properties: Client properties. Security settings and unsupported keys are ignored.
         defaults: Values for properties that are not set. None uses the built-in defaults.
 
     Raises:
-        ClientError: The security protocol is not PLAINTEXT, or a timeout is invalid.
+        ClientError: A timeout is invalid.
     """
-    protocol = properties.get("security.protocol", "PLAINTEXT").strip()
-    if protocol.upper() != "PLAINTEXT":
-        raise ClientError(f"security.protocol={protocol} is not supported by this tool: only PLAINTEXT is")
     config = defaults or ClientConfig()
     client_id = properties.get("client.id", config.client_id)
     return config._replace(

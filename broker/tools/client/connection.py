@@ -2,20 +2,29 @@
 
 The connection starts with an ApiVersions request in the latest version, repeated in an older version if the broker does
 not support it (KIP-35). Other requests use the latest version that both sides support, unless the caller sets a lower
-limit.
+limit. The TLS handshake precedes version negotiation, and the SASL login follows it.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 import struct
 from collections import deque
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek._version import VERSION
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.errors import BrokerConnectionError, ClientError, UnsupportedApiError, raise_for_error
+from odradek.broker.tools.client.config import ClientConfig, SaslLogin
+from odradek.broker.tools.client.errors import (
+    AuthenticationError,
+    BrokerConnectionError,
+    ClientError,
+    ConnectionClosedError,
+    UnsupportedApiError,
+    format_error_code,
+    raise_for_error,
+)
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.serde import decode, encode
@@ -23,10 +32,17 @@ from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, unpack_size
 from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
+from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateRequest
+from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
 
 CORRELATION_ID_BYTES = 4
 MAX_CORRELATION_ID = (1 << 31) - 1
 CLIENT_SOFTWARE_NAME = "odradek"
+REAUTHENTICATION_POINT = 0.85
+"""The fraction of a SASL session's lifetime after which the next request first renews the session (KIP-368)."""
 
 
 class InFlightRequest(NamedTuple):
@@ -40,15 +56,16 @@ class InFlightRequest(NamedTuple):
 class BrokerConnection:
     """A connected socket and its negotiated API versions. Not thread-safe.
 
-    The constructor blocks until version negotiation completes.
+    The constructor blocks until version negotiation and authentication complete.
 
     Args:
         host: Broker host name or IP address.
         port: Broker port.
-        config: Client id, timeouts and size limits.
+        config: Client id, timeouts, size limits and security settings.
 
     Raises:
         BrokerConnectionError: Connecting or negotiating versions failed.
+        AuthenticationError: A certificate or the SASL credentials were rejected.
     """
 
     def __init__(self, host: str, port: int, config: ClientConfig) -> None:
@@ -60,14 +77,21 @@ class BrokerConnection:
         self._socket = _connect(host, port, self.address, config.connect_timeout_s)
         self._last_correlation_id = 0
         self._in_flight: deque[InFlightRequest] = deque()  # oldest first
-        self.request_count = 0  # excludes version negotiation
+        self._early_responses: deque[Any] = deque()  # read before a re-authentication; oldest first
+        self._reauthenticate_at_s = math.inf
+        self._has_served_request = False
+        self.request_count = 0  # excludes version negotiation and the first login
         self.api_versions: dict[int, tuple[int, int]] = {}
         try:
+            if config.ssl_context is not None:
+                self._start_tls(config.ssl_context)
             apis = self._negotiate_versions().api_keys
+            self.api_versions = {api.api_key: (api.min_version, api.max_version) for api in apis}
+            if config.sasl is not None:
+                self._authenticate(config.sasl)
         except BaseException:
             self.close()
             raise
-        self.api_versions = {api.api_key: (api.min_version, api.max_version) for api in apis}
         self.request_count = 0
 
     def close(self) -> None:
@@ -93,14 +117,87 @@ class BrokerConnection:
 
     def send(self, message: Any, *, max_version: int | None = None, expect_response: bool = True) -> None:
         """Send a request without waiting. Pass `expect_response=False` for Produce with acks=0."""
+        if self._config.sasl is not None and self._config.now_s() >= self._reauthenticate_at_s:
+            while self._in_flight:
+                self._early_responses.append(self._receive_response(self._config.request_timeout_s))
+            self._authenticate(self._config.sasl)
         api_key: ApiKey = message.API_KEY
         self._send(message, self.latest_usable_version(api_key, max_version), expect_response)
 
     def receive(self, *, timeout_s: float | None = None) -> Any:
         """Return the response to the oldest in-flight request, or raise BrokerConnectionError."""
-        in_flight = self._in_flight.popleft()
-        frame = self._receive_frame(self._config.request_timeout_s if timeout_s is None else timeout_s)
-        return self._decode(frame, in_flight)
+        if self._early_responses:
+            return self._early_responses.popleft()
+        try:
+            response = self._receive_response(self._config.request_timeout_s if timeout_s is None else timeout_s)
+        except ConnectionClosedError as failure:
+            if self._has_served_request or self._config.sasl is not None:
+                raise
+            hint = "check security.protocol: the listener may require SASL"
+            raise ConnectionClosedError(f"{failure.message} ({hint})") from failure
+        self._has_served_request = True
+        return response
+
+    # --- security
+
+    def _start_tls(self, context: SSLContext) -> None:
+        try:
+            self._socket = context.wrap_socket(self._socket, server_hostname=self.host)
+        except OSError as error:
+            self._raise_if_tls_rejected(error)
+            reason = "timed out" if isinstance(error, TimeoutError) else _format_os_error(error)
+            raise BrokerConnectionError(
+                f"TLS handshake with {self.address} failed: {reason} ({self._handshake_hint()})"
+            ) from error
+
+    def _handshake_hint(self) -> str:
+        if self._config.ssl_context is None:
+            return "check security.protocol: the listener may require TLS"
+        return "check security.protocol and ssl.keystore.*: the listener may be plaintext or require a certificate"
+
+    def _raise_if_tls_rejected(self, error: OSError) -> None:
+        """Raise AuthenticationError for an untrusted broker certificate or a TLS alert from the broker.
+
+        With TLS 1.3, the alert that rejects a client certificate arrives only after the handshake.
+        """
+        if verify_message := getattr(error, "verify_message", None):
+            raise AuthenticationError(f"cannot verify the certificate of {self.address}: {verify_message}") from error
+        if "ALERT" in (getattr(error, "reason", None) or ""):
+            raise AuthenticationError(
+                f"{self.address} rejected the TLS handshake: {_format_os_error(error)}"
+            ) from error
+
+    def _authenticate(self, login: SaslLogin) -> None:
+        """Log in or renew the session. No request may be in flight."""
+        exchange = login.start()
+        token = next(exchange)  # may fetch an access token, so it comes before the handshake
+        started_s = self._config.now_s()
+        handshake = self._request_sasl(SaslHandshakeRequest(mechanism=login.mechanism))
+        if handshake.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM:
+            raise AuthenticationError(
+                f"{self.address} does not accept SASL mechanism {login.mechanism}; "
+                f"enabled mechanisms: {', '.join(handshake.mechanisms)}"
+            )
+        if handshake.error_code and self._reauthenticate_at_s != math.inf:
+            # Kafka allows one re-authentication per second, but a new connection can log in.
+            raise BrokerConnectionError(f"{self.address} refused to renew the SASL session")
+        if handshake.error_code:
+            raise AuthenticationError(f"{self.address} is not a SASL listener (check security.protocol)")
+        while True:
+            response = self._request_sasl(SaslAuthenticateRequest(auth_bytes=token))
+            if response.error_code:
+                reason = " ".join((response.error_message or format_error_code(response.error_code)).split())
+                raise AuthenticationError(f"SASL {login.mechanism} login to {self.address} failed: {reason}")
+            try:
+                token = exchange.send(bytes(response.auth_bytes))
+            except StopIteration:
+                break
+        lifetime_s = response.session_lifetime_ms / 1000
+        self._reauthenticate_at_s = started_s + lifetime_s * REAUTHENTICATION_POINT if lifetime_s > 0 else math.inf
+
+    def _request_sasl(self, message: Any) -> Any:
+        self._send(message, self.latest_usable_version(message.API_KEY), expect_response=True)
+        return self._receive_response(self._config.request_timeout_s)
 
     # --- versions
 
@@ -119,12 +216,12 @@ class BrokerConnection:
         return response
 
     def _request_api_versions(self, request: ApiVersionsRequest, version: int) -> bytearray:
-        """Send ApiVersions. A failure here suggests that the peer is not a plaintext Kafka listener."""
-        self._send(request, version, expect_response=True)
+        """Send ApiVersions. A failure here suggests that the peer is not a Kafka listener of this protocol."""
         try:
+            self._send(request, version, expect_response=True)
             return self._receive_frame(self._config.request_timeout_s)
         except BrokerConnectionError as failure:
-            hint = "check that the listener does not require TLS or SASL"
+            hint = self._handshake_hint()
             raise BrokerConnectionError(f"{failure.message} during version negotiation ({hint})") from failure
 
     # --- frames
@@ -144,10 +241,15 @@ class BrokerConnection:
             for chunk in chunks:
                 self._socket.sendall(chunk)
         except OSError as error:
+            self._raise_if_tls_rejected(error)
             raise BrokerConnectionError(f"lost connection to {self.address}: {_format_os_error(error)}") from error
         self.request_count += 1
         if expect_response:
             self._in_flight.append(InFlightRequest(message.API_KEY, version, self._last_correlation_id))
+
+    def _receive_response(self, timeout_s: float) -> Any:
+        in_flight = self._in_flight.popleft()
+        return self._decode(self._receive_frame(timeout_s), in_flight)
 
     def _receive_frame(self, timeout_s: float) -> bytearray:
         """Read a complete response frame under a single deadline."""
@@ -169,9 +271,10 @@ class BrokerConnection:
             except TimeoutError as error:
                 raise BrokerConnectionError(f"{self.address} did not respond within {timeout_s:g} s") from error
             except OSError as error:
+                self._raise_if_tls_rejected(error)
                 raise BrokerConnectionError(f"lost connection to {self.address}: {_format_os_error(error)}") from error
             if not count:
-                raise BrokerConnectionError(f"{self.address} closed the connection")
+                raise ConnectionClosedError(f"{self.address} closed the connection")
             received += count
         return data
 
@@ -209,4 +312,6 @@ def _connect(host: str, port: int, address: str, timeout_s: float) -> socket.soc
 
 
 def _format_os_error(error: OSError) -> str:
-    return (error.strerror or str(error)).lower()
+    """Return the reason in lower case, without the source location that the ssl module adds."""
+    reason = "connection closed" if type(error).__name__ == "SSLEOFError" else getattr(error, "reason", None)
+    return (reason or error.strerror or str(error)).lower().replace("_", " ")

@@ -138,6 +138,8 @@ def _group_by_leader(
         if leader != NO_LEADER:
             by_leader.setdefault(leader, []).append(partition)
             continue
+        if (denial := cluster.authorization_error(partition.topic)) is not None:
+            raise denial
         is_known = cluster.partition(partition) is not None
         code = ErrorCode.LEADER_NOT_AVAILABLE if is_known else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         leaderless.append(CompletedFetch(partition, [], offset, code))
@@ -352,6 +354,8 @@ class TopicSubscription:
             return None
         self._next_refresh_s = now_s + METADATA_REFRESH_INTERVAL_S
         cluster = self._client.fetch_metadata(None if self._topic is None else [self._topic], allow_auto_create=True)
+        if self._topic is not None and (denial := cluster.authorization_error(self._topic)) is not None:
+            raise denial
         matched = [
             partition
             for name, topic in cluster.topics.items()

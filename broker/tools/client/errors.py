@@ -24,6 +24,14 @@ class BrokerConnectionError(ClientError):
     """A broker is unreachable, disconnected or timed out. A retry may succeed."""
 
 
+class ConnectionClosedError(BrokerConnectionError):
+    """A broker closed the connection instead of responding."""
+
+
+class AuthenticationError(ClientError):
+    """The broker rejected the credentials, or a certificate is not trusted. This is never retried."""
+
+
 class UnsupportedApiError(ClientError):
     """The broker and the client have no version of an API in common."""
 

@@ -366,7 +366,9 @@ class TopicProducer:
         in_flight.clear()
 
     def _handle_batch_error(self, batch: ProducerBatch) -> None:
-        """Split, retry or fail a batch, depending on its error."""
+        """Split, retry or fail a batch, depending on its error. A denial ends the producer."""
+        if batch.error_code in (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.CLUSTER_AUTHORIZATION_FAILED):
+            raise ResponseError(batch.error_code, f"Topic {self._topic}: {format_error_code(batch.error_code)}")
         batch.failed_attempts += 1
         is_too_large = batch.error_code in (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE)
         can_retry = is_retriable(batch.error_code) or (self._is_idempotent and batch.error_code in SEQUENCE_ERRORS)

@@ -98,8 +98,8 @@ def test_consume_reads_group_and_auto_commit_from_properties():
     assert (config.group_id, config.auto_commit) == ("g", False)
 
 
-def test_consume_rejects_security_protocol_before_connecting():
-    arguments = ["--topic", "t", "--timeout-ms", "1", "--command-property", "security.protocol=SSL"]
-    with ScriptedBroker() as broker, pytest.raises(CommandError, match="SSL is not supported"):
+def test_consume_rejects_unsupported_security_settings_before_connecting():
+    arguments = ["--topic", "t", "--timeout-ms", "1", "--command-property", "security.protocol=SASL_SSL"]
+    with ScriptedBroker() as broker, pytest.raises(CommandError, match="GSSAPI is not supported"):
         run_consume(["--bootstrap-server", broker.address, *arguments])
     assert broker.connections == 0

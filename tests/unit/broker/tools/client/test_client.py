@@ -98,8 +98,7 @@ def test_falls_back_to_next_bootstrap_server():
     [
         (
             DISCONNECT,
-            "{} closed the connection during version negotiation (check that the listener does not require TLS "
-            "or SASL)",
+            "{} closed the connection during version negotiation (check security.protocol",
         ),
         (RawResponse(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "is not a Kafka broker"),
         (RawResponse(b"\0\0\0\1x"), "is not a Kafka broker"),
@@ -342,10 +341,6 @@ def test_config_is_parsed_from_java_properties():
         {"client.id": "x", "request.timeout.ms": "1500", "default.api.timeout.ms": "2000", "a": "b"}
     )
     assert (config.client_id, config.request_timeout_s, config.total_timeout_s) == ("x", 1.5, 2.0)
-    with pytest.raises(
-        ClientError, match=r"security\.protocol=SASL_SSL is not supported by this tool: only PLAINTEXT is"
-    ):
-        parse_client_config({"security.protocol": "SASL_SSL"})
     with pytest.raises(ClientError, match=r"Invalid value soon for configuration request\.timeout\.ms"):
         parse_client_config({"request.timeout.ms": "soon"})
 
