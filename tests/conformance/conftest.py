@@ -17,6 +17,7 @@ from tests.support.prerequisites import is_ci
 from tests.support.raw_client import RawClient
 from tests.support.sample_data import PROPERTIES as FILLED_PROPERTIES
 from tests.support.sample_data import populate
+from tests.support.secure_broker import PASSWORDS, SecureBroker
 from tests.support.tool_host import KafkaTools, ToolHost, shared_host
 
 
@@ -40,6 +41,20 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
     brokers = BrokerPair(tmp_path_factory.mktemp("pair"))
     yield brokers
     brokers.close()
+
+
+@pytest.fixture(scope="session")
+def secure_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureBroker]:
+    """A shared broker with TLS, SASL and ACLs. No password may appear in its log."""
+    broker = SecureBroker(tmp_path_factory.mktemp("secure-broker"))
+    broker.start()
+    try:
+        broker.create_scram_users()
+        yield broker
+    finally:
+        broker.close()
+    assert not broker.logged_errors()
+    assert not [password for password in PASSWORDS.values() if password in broker.log_text()]
 
 
 @pytest.fixture(scope="session")

@@ -13,7 +13,7 @@ from tests.support.broker import ROOT
 from tests.support.pytest_subprocess import run_pytest
 
 PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quickstart.md", "how-to/testing.md"))
-QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, EMBEDDED_BROKER_EXAMPLE = re.findall(
+QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, EMBEDDED_BROKER_EXAMPLE, SECURE_EXAMPLE = re.findall(
     r"```python\n(.*?)```", PAGES, re.DOTALL
 )
 TIMEOUT_S = 60
@@ -28,10 +28,14 @@ def test_quickstart_example(bootstrap: str, unique: str):
     assert (result.returncode, result.stdout) == (0, "b'hello'\n"), result.stderr
 
 
-@pytest.mark.parametrize("conftest", ["", CONFTEST_EXAMPLE], ids=["default", "configured"])
-def test_pytest_fixture_example(tmp_path: Path, conftest: str):
+@pytest.mark.parametrize(
+    ("conftest", "example"),
+    [("", FIXTURE_EXAMPLE), (CONFTEST_EXAMPLE, FIXTURE_EXAMPLE), ("", SECURE_EXAMPLE)],
+    ids=["default", "configured", "secure"],
+)
+def test_pytest_fixture_example(tmp_path: Path, conftest: str, example: str):
     (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "test_pasted.py").write_text(FIXTURE_EXAMPLE)
+    (tmp_path / "test_pasted.py").write_text(example)
     result = run_pytest(tmp_path)
     assert result.returncode == 0, result.stdout
     assert "1 passed" in result.stdout

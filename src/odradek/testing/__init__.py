@@ -10,10 +10,10 @@ Example:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-__all__ = ["BrokerFailed", "EmbeddedBroker"]
+__all__ = ["BrokerFailed", "ClientSettings", "EmbeddedBroker"]
 
 if TYPE_CHECKING:
-    from odradek.testing.embedded import BrokerFailed, EmbeddedBroker
+    from odradek.testing.embedded import BrokerFailed, ClientSettings, EmbeddedBroker
 else:
     # Import lazily: every pytest run loads this package for the plugin, even if no test uses a broker.
     def __getattr__(name):

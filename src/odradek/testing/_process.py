@@ -30,6 +30,11 @@ HOST = "127.0.0.1"
 COMMAND = (sys.executable, "-P", "-m", "odradek.testing._child")
 
 
+def child_environment() -> dict[str, str]:
+    """Return an environment in which a child process imports the same modules as this one."""
+    return {**os.environ, "PYTHONPATH": os.pathsep.join((_compiled.ROOT, *sys.path))}
+
+
 class ReservedPort:
     """Reserves a free loopback port across broker restarts.
 
@@ -70,7 +75,7 @@ class ProcessRunner:
     def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo:
         """Start the child and wait until it is ready, or raise BrokerFailed."""
         self._channel, child_socket = socket.socketpair()
-        environment = {**os.environ, "PYTHONPATH": os.pathsep.join((_compiled.ROOT, *sys.path))}
+        environment = child_environment()
         with child_socket, self._log_path.open("ab") as log:
             # Use a new session so that Ctrl-C reaches only the parent, which then stops the broker.
             self._process = subprocess.Popen(

@@ -9,10 +9,13 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
+import sys
 import tempfile
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -21,9 +24,19 @@ from typing import Any, Protocol, Self, TypeVar
 
 from odradek import _platform
 from odradek.testing._messages import BrokerFailed, StartupInfo
-from odradek.testing._process import HOST, ProcessRunner, ReservedPort
+from odradek.testing._process import HOST, ProcessRunner, ReservedPort, child_environment
+from odradek.testing.security import (
+    ADMIN,
+    ADMIN_MECHANISM,
+    SECURITY_PROTOCOL,
+    USER_MECHANISM,
+    BrokerCredentials,
+    ClientSettings,
+    generate_password,
+    write_properties,
+)
 
-__all__ = ["BrokerFailed", "EmbeddedBroker"]
+__all__ = ["BrokerFailed", "ClientSettings", "EmbeddedBroker"]
 
 T = TypeVar("T")
 ConfigValue = str | int | float | bool
@@ -62,6 +75,8 @@ class EmbeddedBroker:
             directory.
         port: Listener port. 0 picks a free port, which stays the same across restarts. Ignored if `config` sets
             listeners, which is used as given, or advertised.listeners, whose ports are then bound on loopback.
+        secure: Require TLS and SASL, with a generated certificate, and enforce ACLs. Connect with the settings from
+            `admin` or `add_user`. If `config` sets listeners, the first one must be named SASL_SSL.
         in_process: Run in a thread of this process instead of a child process.
         start_timeout_s: Maximum time to wait for startup, in seconds.
 
@@ -75,6 +90,7 @@ class EmbeddedBroker:
         *,
         data_dir: str | os.PathLike[str] | None = None,
         port: int = 0,
+        secure: bool = False,
         in_process: bool = False,
         start_timeout_s: float = START_TIMEOUT_S,
     ) -> None:
@@ -83,6 +99,7 @@ class EmbeddedBroker:
             raise ValueError("data_dir and log.dirs are mutually exclusive")
         self._requested_data_dir = Path(data_dir).absolute() if data_dir is not None else None
         self._requested_port = port
+        self._is_secure = secure
         self._in_process = in_process
         self._start_timeout_s = start_timeout_s
         # Set by the first start and cleared by close.
@@ -90,6 +107,7 @@ class EmbeddedBroker:
         self._temp_dir_finalizer: weakref.finalize[Any, Any] | None = None
         self._reserved_ports: list[ReservedPort] = []
         self._properties: dict[str, str] = {}
+        self._credentials: BrokerCredentials | None = None
         self._runner: _Runner
         self._startup_info_or_none: StartupInfo | None = None  # None before start and after stop
 
@@ -145,6 +163,67 @@ class EmbeddedBroker:
             return ""
         path = self._temp_dir / "broker.log"
         return path.read_text(errors="replace") if path.exists() else ""
+
+    # --- users and ACLs ---
+
+    @property
+    def admin(self) -> ClientSettings:
+        """The client settings of the super user "admin".
+
+        Raises:
+            BrokerFailed: The broker is not running or was created without `secure=True`.
+        """
+        address, credentials = self.bootstrap_servers, self._credentials
+        if credentials is None:
+            raise BrokerFailed("users and ACLs need EmbeddedBroker(secure=True)")
+        return ClientSettings(address, ADMIN, credentials.admin_password, ADMIN_MECHANISM, credentials.ca_file)
+
+    def add_user(self, name: str) -> ClientSettings:
+        """Create a user without any permissions, or give an existing user a new password.
+
+        Args:
+            name: The user name.
+
+        Returns:
+            The user's client settings.
+
+        Raises:
+            BrokerFailed: The broker is not running, is not secure or rejected the name.
+        """
+        user = replace(self.admin, username=name, password=generate_password(), sasl_mechanism=USER_MECHANISM)
+        credential_file = write_properties(user.ca_file.parent, {USER_MECHANISM: f"password={user.password}"})
+        self._run_command("configs", "--alter", f"--user={name}", f"--add-config-file={credential_file}")
+        return user
+
+    def allow(
+        self,
+        user: str,
+        *operations: str,
+        topic: str | None = None,
+        group: str | None = None,
+        transactional_id: str | None = None,
+        cluster: bool = False,
+    ) -> None:
+        """Add ACLs that allow a user some operations on each of the given resources. The name "*" matches all.
+
+        Args:
+            user: The user name.
+            *operations: Operation names, such as "Read" and "Write". The default is "All".
+            topic: A topic name.
+            group: A group ID.
+            transactional_id: A transactional ID.
+            cluster: Whether the operations apply to the cluster resource.
+
+        Raises:
+            BrokerFailed: The broker is not running or not secure, or an operation does not apply to a resource.
+        """
+        resources = {"topic": topic, "group": group, "transactional-id": transactional_id}
+        self._run_command(
+            *("acls", "--add", f"--allow-principal=User:{user}"),
+            *(f"--operation={operation}" for operation in operations),
+            *(f"--{option}={name}" for option, name in resources.items() if name is not None),
+            *(["--cluster"] if cluster else []),
+        )
 
     # --- lifecycle ---
 
@@ -215,7 +294,7 @@ class EmbeddedBroker:
             self._reserved_ports.clear()
             if self._temp_dir_finalizer is not None:
                 self._temp_dir_finalizer()
-            self._temp_dir = self._temp_dir_finalizer = None
+            self._temp_dir = self._temp_dir_finalizer = self._credentials = None
 
     def __enter__(self) -> Self:
         try:
@@ -274,10 +353,14 @@ class EmbeddedBroker:
         self._temp_dir = Path(tempfile.mkdtemp(prefix="odradek-"))
         self._temp_dir_finalizer = weakref.finalize(self, _remove_temp_dir, self._temp_dir, os.getpid())
         properties = dict(EMBEDDED_DEFAULTS)
+        if self._is_secure:
+            self._credentials = BrokerCredentials(self._temp_dir)
+            properties.update(self._credentials.broker_properties())
         if not any(name in self._config for name in LOG_DIR_KEYS):
             properties["log.dirs"] = str(self._requested_data_dir or self._temp_dir / "data")
         if not any(name in self._config for name in LISTENER_KEYS):
-            properties["listeners"] = f"PLAINTEXT://{HOST}:{self._requested_port or self._reserve_port()}"
+            protocol = SECURITY_PROTOCOL if self._is_secure else "PLAINTEXT"
+            properties["listeners"] = f"{protocol}://{HOST}:{self._requested_port or self._reserve_port()}"
         elif "listeners" not in self._config:  # the config loader would derive listeners on all interfaces
             properties["listeners"] = re.sub(r"://[^,]*:", f"://{HOST}:", self._config["advertised.listeners"])
         if HTTP_LISTENER_KEY not in self._config:
@@ -286,11 +369,21 @@ class EmbeddedBroker:
             for port in self._reserved_ports:
                 port.close()
         self._properties = {**properties, **self._config}
+        if self._is_secure and "super.users" in self._config:
+            self._properties["super.users"] += f";{properties['super.users']}"
         self._runner = (
             import_module("odradek.testing._in_process").ThreadRunner()
             if self._in_process
             else ProcessRunner(self._temp_dir, self._temp_dir / "broker.log")
         )
+
+    def _run_command(self, *arguments: str) -> None:
+        """Run an `odradek` command as the administrator, in a child process so that no broker code is loaded here."""
+        connection = ("--bootstrap-server", self.bootstrap_servers, "--command-config", str(self.admin.properties_file))
+        command = [sys.executable, "-P", "-m", "odradek", *arguments, *connection]
+        result = subprocess.run(command, env=child_environment(), capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise BrokerFailed(result.stderr.strip())
 
     def _reserve_port(self) -> int:
         self._reserved_ports.append(ReservedPort())

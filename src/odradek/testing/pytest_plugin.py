@@ -3,7 +3,8 @@
 - `kafka_broker`: shared by the session (or pytest-xdist worker). Isolate tests by using distinct topics.
 - `kafka_topic`: a unique topic or group name. The topic is auto-created on first use.
 - `fresh_kafka_broker`: private to one test, which may stop, kill and restart it.
-- `kafka_broker_config`: the config of both brokers. Override it in `conftest.py` with scope="session".
+- `secure_kafka_broker`: shared like `kafka_broker`, but requires TLS and SASL and enforces ACLs.
+- `kafka_broker_config`: the config of all these brokers. Override it in `conftest.py` with scope="session".
 
 The broker log is attached to the report of a failed test.
 """
@@ -20,7 +21,7 @@ from odradek import _compiled, testing
 
 LOG_TAIL_LINES = 40
 MAX_TEST_NAME_LENGTH = 100
-BROKER_FIXTURES = ("kafka_broker", "fresh_kafka_broker")
+BROKER_FIXTURES = ("kafka_broker", "fresh_kafka_broker", "secure_kafka_broker")
 
 
 @pytest.fixture(scope="session")
@@ -33,6 +34,15 @@ def kafka_broker_config() -> Mapping[str, str | int | float | bool]:
 def kafka_broker(kafka_broker_config: Mapping[str, str | int | float | bool]) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker shared by all tests in the session."""
     with testing.EmbeddedBroker(kafka_broker_config) as broker:
+        yield broker
+
+
+@pytest.fixture(scope="session")
+def secure_kafka_broker(
+    kafka_broker_config: Mapping[str, str | int | float | bool],
+) -> Iterator[testing.EmbeddedBroker]:
+    """Provide a broker with TLS, SASL and ACLs, shared by all tests in the session."""
+    with testing.EmbeddedBroker(kafka_broker_config, secure=True) as broker:
         yield broker
 
 
