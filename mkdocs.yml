@@ -37,6 +37,7 @@ nav:
           - how-to/monitor.md
           - how-to/retention-and-compaction.md
           - how-to/log-directories.md
+          - how-to/tls.md
           - how-to/acls.md
           - how-to/quotas.md
           - how-to/limits.md
