@@ -6,7 +6,9 @@ The functions read files, so they must not run on the event loop. Their librarie
 from __future__ import annotations
 
 import base64
+import os
 import re
+import stat
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -107,6 +109,8 @@ class _Store:
             raise InvalidSslConfig(f"{prefix}.type={self.type} is not supported; use PEM, PKCS12 or JKS")
 
     def read(self) -> bytes:
+        if not stat.S_ISREG(os.stat(self.location or "").st_mode):  # opening a pipe could block forever
+            raise InvalidSslConfig("it is not a regular file")
         with open(self.location or "", "rb") as file:
             return file.read(MAX_STORE_BYTES)
 

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
+from odradek import _platform
 from odradek.testing.certificates import CertificateAuthority, Identity
 from tests.support import batches, sasl
 from tests.support.broker import BrokerProcess, BrokerStartupError, is_reference_run
@@ -73,6 +74,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsBroker]:
     properties = {
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         "super.users": "User:alice;User:CN=Bob",
+        "log.dirs": ",".join(str(tmp_path_factory.mktemp("data")) for _ in range(2)),  # isolated disks
     }
     broker = TlsBroker(tmp_path_factory.mktemp("tls"), properties)
     broker.start()
@@ -103,6 +105,11 @@ def test_small_and_large_batches_round_trip(shared: TlsBroker, version: str) -> 
         for value in values:
             client.append(version, batches.from_values(value))
         fetched = client.fetch_all(version)
+        for segment in (path for root in shared.log_directories for path in root.glob(f"{version}-0/*.log")):
+            with segment.open("rb") as file:
+                _platform.fsync(file.fileno())
+                _platform.evict_pages(file.fileno(), 0, len(fetched))
+        assert client.fetch_all(version) == fetched, "a cold read returns the same data"
     assert len(fetched) == sum(len(batches.from_values(value)) for value in values)
     assert all(value in fetched for value in values)
 
@@ -246,6 +253,8 @@ def test_dynamic_configs_rotate_the_stores_of_one_listener(start, tmp_path) -> N
         bad.write_text(content)
         assert broker.alter(keystore_location=str(bad)) == INVALID_REQUEST
     assert broker.alter(truststore_location=str(tmp_path / "missing")) == INVALID_REQUEST
+    os.mkfifo(tmp_path / "pipe")
+    assert broker.alter(truststore_location=str(tmp_path / "pipe")) == INVALID_REQUEST
     assert broker.alter(client_auth="none") == INVALID_REQUEST
     assert broker.served_certificate() == third.certificate
 
