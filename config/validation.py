@@ -31,6 +31,8 @@ from odradek.config.keys import (
     find_broker_key,
 )
 from odradek.config.keys.security import KEYS as SECURITY_KEYS
+from odradek.config.keys.security import SASL_KEYS
+from odradek.config.listeners import LOOPBACK_NAME, parse_listeners
 from odradek.config.providers import has_variable
 from odradek.config.resolver import ConfigResolver, ConfigSource
 
@@ -520,6 +522,7 @@ def validate_broker_configs(values: Mapping[str, str], current: ConfigResolver, 
             "These security configs can be dynamically updated only per-listener using the listener prefix: "
             f"{_format_names(names)}"
         )
+    check_sasl_keys_are_static(values, current)
     result = {name: _normalize_broker_value(name, text) for name, text in values.items()}
     if is_default and (names := [name for name in values if _needs_broker_id(name)]):
         raise InvalidConfig(
@@ -568,6 +571,22 @@ def check_stored_security_configs(stored: Mapping[str, str]) -> None:
     for name, text in stored.items():
         if find_broker_key(name) in SECURITY_KEYS:
             _normalize_broker_value(name, text)
+
+
+def check_sasl_keys_are_static(names: Iterable[str], resolver: ConfigResolver) -> None:
+    """Reject dynamic values that a SASL listener would ignore, such as a changed password.
+
+    Args:
+        names: The keys of a dynamic broker config layer.
+        resolver: Supplies the static config.
+
+    Raises:
+        InvalidConfig: There is a SASL listener, and one of the keys configures SASL.
+    """
+    if sasl_names := [name for name in names if (key := find_broker_key(name)) and key.name in SASL_KEYS]:
+        broker, controller = parse_listeners(ConfigResolver(resolver.static), lambda: LOOPBACK_NAME)
+        if any(listener.protocol.startswith("SASL_") for listener in broker + controller):
+            raise InvalidConfig(f"SASL listeners use only the static config: {_format_names(sasl_names)}")
 
 
 def _normalize_broker_value(name: str, text: str) -> str:

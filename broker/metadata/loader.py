@@ -9,7 +9,7 @@ their logs as stray logs, so startup fails and an operator must intervene.
 from __future__ import annotations
 
 import os.path
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
@@ -198,6 +198,7 @@ def open_metadata_log(
     config: BrokerConfig,
     stats: StorageStats,
     has_partition_logs: Callable[[], bool],
+    initial_credentials: Sequence[object] = (),
 ) -> MetadataLog:
     """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
 
@@ -210,6 +211,7 @@ def open_metadata_log(
         config: Supplies the node id and the segment configs.
         stats: Storage counters to update.
         has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
+        initial_credentials: The SCRAM credential records to store if the log is new.
 
     Returns:
         The open log, ready for `load`.
@@ -238,7 +240,7 @@ def open_metadata_log(
     if is_empty:  # also completes an interrupted formatting
         replayed = None
         directory.persist_meta_properties()
-        format_metadata_dir(fs, clock, directory.path, path, voter)
+        format_metadata_dir(fs, clock, directory.path, path, voter, initial_credentials)
     log = PartitionLog.open(
         fs,
         clock,

@@ -507,12 +507,14 @@ def voters_record(voter: Voter) -> VotersRecord:
     )
 
 
-def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_dir: str, voter: Voter) -> None:
+def format_metadata_dir(
+    fs: FileSystem, clock: Clock, log_dir: str, partition_dir: str, voter: Voter, credentials: Sequence[object] = ()
+) -> None:
     """Format a new metadata directory like `kafka-storage format --standalone`. Blocks on disk I/O.
 
-    The bootstrap file holds the initial feature levels, and the snapshot at offset 0 holds the voters. Apache Kafka
-    needs both to start without a log. If Kafka has formatted the directory for a static quorum, only the bootstrap file
-    exists, and it is kept.
+    The bootstrap file holds the initial feature levels and the records in `credentials`, and the snapshot at offset 0
+    holds the voters. Apache Kafka needs both to start without a log. If Kafka has formatted the directory for a static
+    quorum, only the bootstrap file exists, and it is kept.
     """
     fs.make_dirs(partition_dir)
     if fs.exists(f"{log_dir}/{BOOTSTRAP_FILE}"):
@@ -520,7 +522,7 @@ def format_metadata_dir(fs: FileSystem, clock: Clock, log_dir: str, partition_di
         return
     now_ms = clock.now_ms()
     bootstrap = encode_snapshot(
-        iter(bootstrap_records()),
+        iter([*bootstrap_records(), *credentials]),
         metadata_version=BOOTSTRAP_METADATA_VERSION_LEVEL,
         epoch=0,
         last_timestamp_ms=0,

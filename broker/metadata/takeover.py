@@ -16,7 +16,8 @@ from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
 from odradek.config.keys.security import STANDARD_AUTHORIZER
-from odradek.config.validation import check_stored_security_configs
+from odradek.config.resolver import ConfigResolver
+from odradek.config.validation import check_sasl_keys_are_static, check_stored_security_configs
 from odradek.config.views import BrokerConfig
 from odradek.protocol.stored.cluster import ZkMigrationStateRecord
 
@@ -56,6 +57,23 @@ def check_can_serve(image: MetadataImage, config: BrokerConfig) -> None:
         if feature not in config.allow_unsupported:
             raise UnsupportedCluster(f"{reason}; to accept this, add {feature} to odradek.allow.unsupported")
         logger.warning("ignoring unsupported feature feature=%s reason=%s", feature, reason)
+
+
+def check_no_dynamic_sasl_configs(image: MetadataImage, resolver: ConfigResolver) -> None:
+    """Check that the SASL listeners, which use the static config, do not ignore a stored value.
+
+    Args:
+        image: The stored metadata.
+        resolver: The static config.
+
+    Raises:
+        UnsupportedCluster: There is a SASL listener, and a SASL key has a dynamic value.
+    """
+    for resource_name in ("", str(resolver.get("node.id"))):
+        try:
+            check_sasl_keys_are_static(image.configs.get((BROKER_RESOURCE, resource_name), {}), resolver)
+        except InvalidConfig as error:
+            raise UnsupportedCluster(f"{error}; delete the dynamic values first") from None
 
 
 def _find_unsupported(image: MetadataImage, node_id: int) -> Iterator[tuple[str, str]]:

@@ -139,6 +139,9 @@ class SaslListeners(Mapping[str, SaslListener]):
         passwords: dict[str, str] = {}
         token_validator = None
         for mechanism in mechanisms:
+            for key in self._resolver.static:
+                if key.startswith(f"{mechanism.lower()}."):
+                    raise InvalidConfig(f"{key} needs the prefix listener.name.{name.lower()}.")
             _check_classes(partial(get, mechanism=mechanism), mechanism)
             options = self._read_jaas_options(name, mechanism)
             users = {key.removeprefix("user_"): value for key, value in options.items() if key.startswith("user_")}
@@ -160,8 +163,7 @@ class SaslListeners(Mapping[str, SaslListener]):
         """Return the options of a mechanism's login module. Of several modules, the first takes precedence."""
         source = key = f"listener.name.{listener.lower()}.{mechanism.lower()}.sasl.jaas.config"
         static, login_module = self._resolver.static, _LOGIN_MODULES[mechanism]
-        # As in Kafka, the key needs the mechanism prefix, but not the listener prefix.
-        if (value := static.get(key) or static.get(f"{mechanism.lower()}.sasl.jaas.config")) is not None:
+        if (value := static.get(key)) is not None:  # as in Kafka, the key has no effect without both prefixes
             try:
                 entries = [parse_jaas_config(value.text)]
             except JaasError as error:

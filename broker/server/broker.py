@@ -17,6 +17,7 @@ from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.metadata.controller.brokers import build_registration
 from odradek.broker.metadata.controller.quorum_controller import Controller
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.loader import (
     METADATA_LOG_KIND,
     build_snapshot_policy,
@@ -24,6 +25,7 @@ from odradek.broker.metadata.loader import (
     open_metadata_log,
 )
 from odradek.broker.metadata.publishers import MetadataChangeLogger
+from odradek.broker.metadata.takeover import check_no_dynamic_sasl_configs
 from odradek.broker.monitoring.components import MonitoredComponents, MonitoredSecurity
 from odradek.broker.monitoring.http.server import HttpGate
 from odradek.broker.monitoring.server import MonitoringServer
@@ -78,6 +80,9 @@ class Broker:
         self._exit_status = 0
         self.listeners: tuple[ListenerConfig, ...] = ()  # set when their ports are bound
         self._runtime = runtime = RuntimeComponents(static_resolver=resolver)
+        self._initial_credentials = parse_initial_credentials(
+            resolver.get("odradek.add.scram") or "", "odradek.add.scram"
+        )
         self._storage = storage = StorageComponents(
             runtime=runtime, open_files_limit=open_files_limit, on_fatal_error=self._on_fatal_error
         )
@@ -290,6 +295,7 @@ class Broker:
             config=runtime.config,
             stats=storage.logs.stats,
             has_partition_logs=storage.logs.has_logs,
+            initial_credentials=self._initial_credentials,
         )
         runtime.controller = Controller(
             log=log,
@@ -309,6 +315,7 @@ class Broker:
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         try:
             runtime.controller.load()
+            check_no_dynamic_sasl_configs(runtime.image(), runtime.static_resolver)
             self._config_publisher.apply(runtime.image())
             if self._network.tls_listeners is not None:  # dynamic configs may replace the static stores
                 await self._network.tls_listeners.load()

@@ -14,6 +14,7 @@ from odradek.config.keys.helpers import (
     LONG,
     LOW,
     MEDIUM,
+    PASSWORD,
     STRING,
     broker_key,
 )
@@ -94,6 +95,15 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         LOW,
         "Time in which a new connection must complete its TLS handshake and SASL login.",
+    ),
+    broker_key(
+        "odradek.add.scram",
+        PASSWORD,
+        None,
+        None,
+        MEDIUM,
+        "The first SCRAM users, such as `SCRAM-SHA-512=[name=admin,password=secret]`, separated by spaces. Used only "
+        "when the broker formats a new metadata directory.",
     ),
     broker_key(
         "odradek.sasl.jaas.file",

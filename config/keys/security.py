@@ -35,6 +35,7 @@ SASL_KEYS = frozenset(
     {
         "connection.failed.authentication.delay.ms",
         "connections.max.reauth.ms",
+        "odradek.add.scram",
         "odradek.sasl.jaas.file",
         "sasl.enabled.mechanisms",
         "sasl.jaas.config",
@@ -50,7 +51,7 @@ SASL_KEYS = frozenset(
         "sasl.server.max.receive.size",
     }
 )
-"""The keys that configure SASL listeners. They are read at startup."""
+"""The keys that configure SASL listeners. They are read at startup, from the static config."""
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

@@ -46,6 +46,7 @@ from odradek.storage.log.validator import validate
 from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.segment.log_file import BatchView
 from tests.fuzz.generator import METRICS, MessageGenerator
+from tests.fuzz.sasl import fuzz_sasl, sasl_seeds
 from tests.support import batches
 from tests.support.sim import compaction, logs
 from tests.support.sim.logs import NOW
@@ -257,7 +258,8 @@ def partition_seeds() -> Iterator[bytes]:
 
 
 TARGETS = {  # name: (function, seed inputs, inputs per thousand)
-    "request": (fuzz_request, request_seeds, 550),
+    "request": (fuzz_request, request_seeds, 500),
+    "sasl": (fuzz_sasl, sasl_seeds, 50),
     "batch": (fuzz_batch, batch_seeds, 150),
     "file": (fuzz_file, file_seeds, 299),
     "partition": (fuzz_partition, partition_seeds, 1),

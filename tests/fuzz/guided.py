@@ -28,6 +28,7 @@ _MODULES = {
         "producers.snapshot",
         "config.sources",
     ),
+    "sasl": ("security.sasl", "security.mechanisms", "security.scram", "security.oauth", "protocol.headers"),
     "partition": ("storage.segment", "storage.log", "storage.producers", "offline.verify"),
 }
 

@@ -10,6 +10,7 @@ from typing import Any
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.security.scram import SCRAM_MECHANISMS, ScramClient
 from tests.support.raw_client import RawClient
+from tests.support.sasl_session import SaslSession
 from tests.support.wire import Struct
 
 
@@ -50,7 +51,7 @@ def bearer_token(token: str, authzid: str = "") -> bytes:
     return f"n,{authzid and 'a=' + authzid},\x01auth=Bearer {token}\x01\x01".encode()
 
 
-def login(client: RawClient, user: str, secret: str, mechanism: str = "PLAIN") -> int:
+def login(client: RawClient | SaslSession, user: str, secret: str, mechanism: str = "PLAIN") -> int:
     """Authenticate with a password or, for OAUTHBEARER, a JWT. Return the session lifetime or raise LoginFailed."""
 
     def exchange(token: bytes) -> Struct:

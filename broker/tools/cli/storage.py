@@ -1,7 +1,7 @@
 """`odradek storage`: the `random-uuid`, `format` and `info` subcommands of kafka-storage.sh.
 
-The broker formats new log directories at startup, so `format` is only needed to set the cluster id in advance. Options
-for features, voters and credentials are ignored with a warning.
+The broker formats new log directories at startup, so `format` is only needed to set the cluster id or the first SCRAM
+users in advance. Options for features and voters are ignored with a warning.
 """
 
 from __future__ import annotations
@@ -10,6 +10,9 @@ import sys
 from argparse import Namespace
 from collections.abc import Sequence
 
+from odradek.broker.metadata.initial_credentials import parse_initial_credentials
+from odradek.broker.metadata.loader import metadata_log_path, open_metadata_dir
+from odradek.broker.metadata.log import Voter, format_metadata_dir
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option
 from odradek.broker.tools.cli.output import print_lines
@@ -24,7 +27,7 @@ from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
 
-IGNORED_OPTIONS = ("--release-version", "--feature", "--initial-controllers", "--add-scram")
+IGNORED_OPTIONS = ("--release-version", "--feature", "--initial-controllers")
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -59,6 +62,13 @@ def _build_parser() -> CommandParser:
     parser.add_argument(
         "--ignore-formatted", "-g", action="store_true", help="skip directories that are already formatted"
     )
+    parser.add_argument(
+        "--add-scram",
+        "-S",
+        action="append",
+        metavar="CREDENTIAL",
+        help="create a user, such as 'SCRAM-SHA-256=[name=alice,password=secret]'; may be repeated",
+    )
     for name in ("--standalone", "--no-initial-controllers"):
         parser.add_argument(name, action="store_true", help="ignored; this node is always the only controller")
     for name in IGNORED_OPTIONS:
@@ -75,7 +85,13 @@ def _random_cluster_id() -> str:
 
 
 def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
+    credentials = parse_initial_credentials(" ".join(options.add_scram or ()), "--add-scram")
     fs = PosixFileSystem()
+    if credentials and fs.exists(config.metadata_log_dir) and read_meta_properties(fs, config.metadata_log_dir):
+        if not options.ignore_formatted:
+            raise CommandError(f"Metadata directory {config.metadata_log_dir} is already formatted.")
+        print("odradek: warning: --add-scram is ignored: the metadata directory is already formatted", file=sys.stderr)
+        credentials = []
     meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
     for path, meta_properties in meta_properties_by_dir.items():
         if meta_properties is not None and not options.ignore_formatted:
@@ -85,6 +101,8 @@ def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
             )
     manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
     cluster_id = manager.open_dirs(config.node_id, options.cluster_id)
+    if credentials:
+        _format_metadata_dir(fs, manager, config, cluster_id, credentials)
     for log_dir in manager.online_dirs():
         log_dir.persist_meta_properties()
     manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
@@ -93,6 +111,19 @@ def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
     if not newly_formatted:
         print_lines(["All of the log directories are already formatted."])
     return 0
+
+
+def _format_metadata_dir(
+    fs: PosixFileSystem, manager: LogManager, config: BrokerConfig, cluster_id: str, credentials: Sequence[object]
+) -> None:
+    directory = open_metadata_dir(fs, SystemRng(), manager, config, cluster_id)
+    try:
+        directory.persist_meta_properties()
+        voter = Voter(config.node_id, directory.directory_id)
+        format_metadata_dir(fs, SystemClock(), directory.path, metadata_log_path(directory), voter, credentials)
+    finally:
+        if directory not in manager.dirs:
+            directory.release()
 
 
 def _print_info(config: BrokerConfig) -> int:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
 
+from odradek.broker.metadata.snapshot import read_bootstrap_records
 from odradek.broker.tools.cli import main
+from odradek.protocol.stored.cluster import UserScramCredentialRecord
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.env.posix import PosixFileSystem
 
@@ -61,9 +66,51 @@ def test_invalid_arguments_print_one_line_error(arguments: list[str], capsys: py
 
 
 def test_ignored_options_print_warnings(config: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    options = ("--release-version", "3.9", "--add-scram", "SCRAM-SHA-256=[name=alice,password=secret]")
-    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, *options]) == 0
-    assert capsys.readouterr().err.splitlines() == [
-        "odradek: warning: --release-version is ignored",
-        "odradek: warning: --add-scram is ignored",
-    ]
+    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--release-version", "3.9"]) == 0
+    assert capsys.readouterr().err.splitlines() == ["odradek: warning: --release-version is ignored"]
+
+
+def test_add_scram_stores_credentials_only_in_a_new_directory(
+    config: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def stored() -> list[tuple[str, int, bytes, int]]:
+        records = read_bootstrap_records(PosixFileSystem(), str(tmp_path / "a"))
+        return [
+            (r.name, r.mechanism, r.stored_key, r.iterations)
+            for r in records
+            if isinstance(r, UserScramCredentialRecord)
+        ]
+
+    salted = hashlib.pbkdf2_hmac("sha512", b"p,=]", b"salt", 8192)
+    stored_key = hashlib.sha512(hmac.digest(salted, b"Client Key", "sha512")).digest()
+    command = ["storage", "format", "-t", CLUSTER_ID, "-c", config]
+    first = 'SCRAM-SHA-512=[name=alice,password="p,=]",salt=c2FsdA==,iterations=8192]'
+    second = f'SCRAM-SHA-512=[name=bob,salt="c2FsdA==",saltedpassword={b64encode(salted).decode()},iterations=8192]'
+    assert main([*command, "--add-scram", first, "-S", second]) == 0
+    assert stored() == [("alice", 2, stored_key, 8192), ("bob", 2, stored_key, 8192)]
+    assert main([*command, "-S", "SCRAM-SHA-256=[name=eve,password=x]"]) == 1
+    assert main([*command, "-g", "-S", "SCRAM-SHA-256=[name=eve,password=x]"]) == 0
+    assert "--add-scram is ignored" in capsys.readouterr().err
+    assert len(stored()) == 2
+
+
+@pytest.mark.parametrize(
+    "credential",
+    [
+        "SCRAM-SHA-1=[name=a,password=hunter2]",
+        "SCRAM-SHA-256=name=a,password=hunter2",
+        "SCRAM-SHA-256=[password=hunter2]",
+        "SCRAM-SHA-256=[name=hunter2,password=]",
+        "SCRAM-SHA-256=[name=a,password=x,hunter2]",
+        "SCRAM-SHA-256=[name=a,saltedpassword=hunter2=]",
+        "SCRAM-SHA-256=[name=a,password=x,salt=hunter2!]",
+        "SCRAM-SHA-256=[name=a,password=hunter2,iterations=4095]",
+        "SCRAM-SHA-256=[name=a,password=hunter2,iterations=16385]",
+    ],
+)
+def test_invalid_add_scram_formats_nothing(
+    credential: str, config: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--add-scram", credential]) == 1
+    assert "hunter2" not in capsys.readouterr().err
+    assert not (tmp_path / "a").exists()
