@@ -21,6 +21,7 @@ from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.credentials import AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.security.mechanisms import Exchange, create_exchange
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import (
@@ -280,7 +281,8 @@ class SaslServerAuthenticator:
 
 
 def _decode(request_class: Any, header: RequestHeader, frame: memoryview) -> Any:
-    return decode(request_class, header.api_version, frame, header.body_position, MAX_ELEMENTS)
+    max_elements = MAX_ELEMENTS + len(frame) // BYTES_PER_ELEMENT  # a long token counts as several elements
+    return decode(request_class, header.api_version, frame, header.body_position, max_elements)
 
 
 def _encode(response: Any, header: RequestHeader) -> list[Any]:

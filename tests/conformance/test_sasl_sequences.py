@@ -104,7 +104,10 @@ SEQUENCES: dict[str, tuple[list[Step], list[int | str]]] = {
         [*LOGIN, handshake(), authenticate(plain_token("bob", "other"))],
         [0, 0, 0, 58, CLOSED],
     ),
-    "reauthentication with another mechanism": ([*LOGIN, SCRAM, authenticate(b"n,,n=alice,r=c")], [0, 0, 0, CLOSED]),
+    "reauthentication with another mechanism": (
+        [*LOGIN, SCRAM, authenticate(b"n,,n=alice,r=c")],
+        [0, 0, 0, 58, CLOSED],
+    ),
     "unknown SCRAM user": ([SCRAM, authenticate(b"n,,n=nobody,r=c")], [0, 58, CLOSED]),
     "unescaped SCRAM user": ([SCRAM, authenticate(b"n,,n=a=b,r=c")], [0, 58, CLOSED]),
     "delegation token": ([SCRAM, authenticate(b"n,,n=alice,r=c,tokenauth=true")], [0, 58, CLOSED]),
@@ -116,8 +119,8 @@ SEQUENCES: dict[str, tuple[list[Step], list[int | str]]] = {
     "bearer token of another user": ([OAUTH, authenticate(bearer_token(JWT, "b"))], [0, 58, CLOSED]),
     "bad bearer token": ([OAUTH, authenticate(bearer_token("a.b.")), authenticate(b"\x01")], [0, 0, 58, CLOSED]),
 }
-KAFKA_OUTCOMES = {"handshake only": [0, 34]}
-"""During the exchange, Kafka responds to a request of any API with ILLEGAL_SASL_STATE before it disconnects."""
+KAFKA_OUTCOMES = {"handshake only": [0, 34], "reauthentication with another mechanism": [0, 0, 0, CLOSED]}
+"""Both brokers disconnect in these cases, but only one of them sends an error response first."""
 
 
 def play(broker: BrokerProcess, steps: list[Step]) -> list[int | str]:
