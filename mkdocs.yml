@@ -38,6 +38,7 @@ nav:
           - how-to/retention-and-compaction.md
           - how-to/log-directories.md
           - how-to/tls.md
+          - how-to/sasl.md
           - how-to/acls.md
           - how-to/quotas.md
           - how-to/limits.md

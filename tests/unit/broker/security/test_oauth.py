@@ -3,6 +3,7 @@
 import asyncio
 import hmac
 import json
+import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -21,6 +22,7 @@ from jwt.utils import base64url_encode
 from odradek.broker.security.credentials import AuthenticationError
 from odradek.broker.security.jwks import MAX_JWKS_BYTES, JwksCache, JwksError, load_keys
 from odradek.broker.security.oauth import MAX_EXPIRY_S, JwtValidator, UnsecuredJwtValidator
+from odradek.testing.certificates import CertificateAuthority
 
 KEY, NEW_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 RSA_KEY = rsa.generate_private_key(65537, 2048)
@@ -174,9 +176,14 @@ class Provider(HTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/jwks"
         self.request_count = 0
+        self.tls: ssl.SSLContext | None = None
         self.is_responding = threading.Event()
         self.is_responding.set()
         self.publish(jwk(KEY, "k"))
+
+    def get_request(self) -> tuple[Any, Any]:
+        connection, address = super().get_request()
+        return connection if self.tls is None else self.tls.wrap_socket(connection, server_side=True), address
 
     def publish(self, *keys: dict[str, Any]) -> None:
         self.response = 200, json.dumps({"keys": keys}).encode()
@@ -266,3 +273,17 @@ def test_redirect_to_another_scheme_is_not_followed(provider: Provider) -> None:
     provider.response = 302, b""
     with pytest.raises(JwksError, match="302"):
         load_keys(provider.url)
+
+
+def test_https_endpoint_needs_a_trusted_certificate(
+    provider: Provider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority, context = CertificateAuthority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    identity = authority.issue_server()
+    context.load_cert_chain(identity.write_certificate(tmp_path / "cert.pem"), identity.write_key(tmp_path / "key.pem"))
+    provider.tls = context
+    url = provider.url.replace("http:", "https:")
+    with pytest.raises(JwksError, match="CERTIFICATE_VERIFY_FAILED"):
+        load_keys(url)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.write_certificate(tmp_path / "ca.pem")))
+    assert [key.key_id for key in load_keys(url)] == ["k"]
