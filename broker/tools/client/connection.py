@@ -30,10 +30,8 @@ from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.serde import decode, encode
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, unpack_size
-from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
-from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateRequest
-from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -172,7 +170,7 @@ class BrokerConnection:
         exchange = login.start()
         token = next(exchange)  # may fetch an access token, so it comes before the handshake
         started_s = self._config.now_s()
-        handshake = self._request_sasl(SaslHandshakeRequest(mechanism=login.mechanism))
+        handshake = self._request_sasl(REQUESTS[ApiKey.SASL_HANDSHAKE](mechanism=login.mechanism))
         if handshake.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM:
             raise AuthenticationError(
                 f"{self.address} does not accept SASL mechanism {login.mechanism}; "
@@ -184,7 +182,7 @@ class BrokerConnection:
         if handshake.error_code:
             raise AuthenticationError(f"{self.address} is not a SASL listener (check security.protocol)")
         while True:
-            response = self._request_sasl(SaslAuthenticateRequest(auth_bytes=token))
+            response = self._request_sasl(REQUESTS[ApiKey.SASL_AUTHENTICATE](auth_bytes=token))
             if response.error_code:
                 reason = " ".join((response.error_message or format_error_code(response.error_code)).split())
                 raise AuthenticationError(f"SASL {login.mechanism} login to {self.address} failed: {reason}")
