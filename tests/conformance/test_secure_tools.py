@@ -226,8 +226,9 @@ def test_oauth_client_credentials(secure_broker: SecureBroker, token_endpoint: s
 
 def test_consume_outlives_its_sasl_session(secure_broker: SecureBroker, run: Runner, unique: str):
     options = secure_broker.login("SCRAM-SHA-256", "admin", listener="REAUTH").cli_options()
-    result = run("consume", "--topic", unique, "--timeout-ms", "2500", *options, may_retry=True)
-    assert result.code == 0 and "retrying" not in result.err, result
+    successes = secure_broker.count_events("reauthentications", "success")
+    assert run("consume", "--topic", unique, "--timeout-ms", "3000", *options, may_retry=True).code == 0
+    assert secure_broker.count_events("reauthentications", "success") > successes
 
 
 def test_acl_removal_needs_confirmation(secure_broker: SecureBroker, unique: str, monkeypatch: pytest.MonkeyPatch):

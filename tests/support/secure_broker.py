@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -112,6 +113,7 @@ class SecureBroker(BrokerProcess):
             "listener.name.reauth.connections.max.reauth.ms": str(SESSION_LIFETIME_MS),
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users": "User:admin",
+            "odradek.http.metrics.access": "open",
             "offsets.topic.num.partitions": "1",
             "group.consumer.assignment.interval.ms": "0",
         }
@@ -139,6 +141,11 @@ class SecureBroker(BrokerProcess):
     def run_as_admin(self, *arguments: str) -> str:
         """Run an `odradek` command that must succeed."""
         return cli.run(*arguments, *self.login("PLAIN", "admin").cli_options())
+
+    def count_events(self, event: str, result: str) -> float:
+        """Return the number of "logins" or "reauthentications" that ended in "success" or "failure"."""
+        pattern = rf'^odradek_security_{event}_total{{.*result="{result}".*}} (\S+)$'
+        return sum(map(float, re.findall(pattern, self.http_get("/metrics"), re.MULTILINE)))
 
     def address(self, listener: str) -> str:
         """Return a listener's host:port."""

@@ -230,6 +230,10 @@ public class ClientHost {
                 client.start();
                 printFields("response", fields[0], "ok", "");
                 break;
+            case "property":
+                System.setProperty(name, fields[3]);
+                printFields("response", fields[0], "ok", "");
+                break;
             case "close":
                 Client closed = CLIENTS.remove(name);
                 closed.isActive = false;

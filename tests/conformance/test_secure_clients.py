@@ -1,0 +1,113 @@
+"""Stock clients produce and consume over TLS with every login mechanism and only the minimal ACLs."""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.secure_broker import (
+    MUTUAL_TLS,
+    PASSWORD_MECHANISMS,
+    SASL_MECHANISMS,
+    SESSION_LIFETIME_MS,
+    SPECIAL_USERS,
+    SecureBroker,
+)
+from tests.support.secure_clients import Aiokafka, FranzGo, Java, KafkaPython, Librdkafka, StockClient
+
+MECHANISMS = (*SASL_MECHANISMS, MUTUAL_TLS)
+LOGIN_ERRORS = {
+    # It retries until its bootstrap timeout, and drops a response that arrives together with the end of the stream.
+    KafkaPython: ("KafkaTimeoutError", "KafkaTimeoutError"),
+    Aiokafka: ("SaslAuthenticationFailed", "KafkaConnectionError"),
+    Librdkafka: ("_AUTHENTICATION", "SSL alert"),
+    Java: ("SaslAuthenticationException", "SslAuthenticationException"),
+    FranzGo: ("SASL_AUTHENTICATION_FAILED", "tls: "),
+}
+"""What each client raises or logs for rejected SASL credentials, and for a rejected certificate."""
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        "kafka-python",
+        "aiokafka",
+        "librdkafka",
+        pytest.param("java", marks=pytest.mark.jvm),
+        pytest.param("franz-go", marks=pytest.mark.external),
+    ],
+)
+def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> StockClient:
+    if request.param == "java":
+        return Java(request.getfixturevalue("client_host"))
+    if request.param == "franz-go":
+        return FranzGo(tmp_path_factory.mktemp("franz"))
+    return {"kafka-python": KafkaPython, "aiokafka": Aiokafka, "librdkafka": Librdkafka}[request.param]()
+
+
+def create_topic(broker: SecureBroker, name: str, *users: str) -> None:
+    """Create a topic, and allow the users to write and read it in the group of the same name."""
+    broker.run_as_admin("topics", "--create", "--topic", name)
+    principals = [f"--allow-principal=User:{user}" for user in users]
+    broker.run_as_admin("acls", "--add", *principals, "--operation", "Write", "--topic", name)
+    broker.run_as_admin("acls", "--add", *principals, "--operation", "Read", "--topic", name, "--group", name)
+
+
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_round_trip(client: StockClient, mechanism: str, secure_broker: SecureBroker, unique: str):
+    create_topic(secure_broker, unique, "alice")
+    login = secure_broker.login(mechanism, "alice")
+    client.produce(login, unique, 3)
+    assert client.consume(login, unique, 3) == ["0", "1", "2"]
+    committed = secure_broker.run_as_admin("groups", "--describe", "--group", unique)
+    assert re.search(rf"{unique} +0 +3 +3 +0 ", committed), committed
+
+
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_wrong_credentials(
+    client: StockClient,
+    mechanism: str,
+    secure_broker: SecureBroker,
+    unique: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+):
+    create_topic(secure_broker, unique, "alice")
+    monkeypatch.setattr(KafkaPython, "bootstrap_timeout_ms", 300)
+    failures = secure_broker.count_events("logins", "failure")
+    for _ in range(50):  # kafka-python may time out before it has tried to log in
+        with pytest.raises(Exception) as failure:
+            client.produce(secure_broker.login(mechanism, "alice", is_valid=False), unique, 1)
+        if secure_broker.count_events("logins", "failure") > failures:
+            break
+    else:
+        pytest.fail("the broker rejected no login")
+    sasl_error, tls_error = LOGIN_ERRORS[type(client)]
+    if isinstance(client, Aiokafka) and mechanism == "OAUTHBEARER":
+        sasl_error = "KafkaConnectionError"  # it takes the error report for a success, and is then disconnected
+    assert (tls_error if mechanism == MUTUAL_TLS else sasl_error) in repr(failure.value) + caplog.text
+    assert secure_broker.run_as_admin("get-offsets", "--topic", unique) == f"{unique}:0:0\n"
+
+
+@pytest.mark.parametrize("mechanism", PASSWORD_MECHANISMS[:2])
+def test_special_characters(client: StockClient, mechanism: str, secure_broker: SecureBroker, unique: str):
+    for index, user in enumerate(SPECIAL_USERS):
+        if isinstance(client, KafkaPython) and mechanism != "PLAIN" and not user.isalpha():
+            continue  # it does not escape "," and "=" in a SCRAM user name
+        create_topic(secure_broker, f"{unique}-{index}", user)
+        client.produce(secure_broker.login(mechanism, user), f"{unique}-{index}", 1)
+
+
+def test_reauthentication_under_traffic(client: StockClient, secure_broker: SecureBroker, unique: str):
+    create_topic(secure_broker, unique, "alice")
+    login = secure_broker.login("SCRAM-SHA-256", "alice", listener="REAUTH")
+    count, successes = 30, secure_broker.count_events("reauthentications", "success")
+    with ThreadPoolExecutor(1) as executor:
+        consumed = executor.submit(client.consume, login, unique, count)
+        client.produce(login, unique, count, interval_s=2 * SESSION_LIFETIME_MS / 1000 / count)
+        assert consumed.result() == [str(value) for value in range(count)]
+    assert secure_broker.count_events("reauthentications", "failure") == 0
+    if not isinstance(client, Aiokafka):  # it cannot re-authenticate, and reconnects instead
+        assert secure_broker.count_events("reauthentications", "success") > successes
