@@ -91,6 +91,7 @@ def test_wrong_credentials(
     assert secure_broker.run_as_admin("get-offsets", "--topic", unique) == f"{unique}:0:0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", PASSWORD_MECHANISMS[:2])
 def test_special_characters(client: StockClient, mechanism: str, secure_broker: SecureBroker, unique: str):
     for index, user in enumerate(SPECIAL_USERS):
@@ -100,6 +101,7 @@ def test_special_characters(client: StockClient, mechanism: str, secure_broker: 
         client.produce(secure_broker.login(mechanism, user), f"{unique}-{index}", 1)
 
 
+@pytest.mark.slow
 def test_reauthentication_under_traffic(client: StockClient, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
     login = secure_broker.login("SCRAM-SHA-256", "alice", listener="REAUTH")

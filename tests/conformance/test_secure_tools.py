@@ -224,6 +224,7 @@ def test_oauth_client_credentials(secure_broker: SecureBroker, token_endpoint: s
     assert "no access_token" in error_line(list_acls("/empty", "app-secret"))
 
 
+@pytest.mark.slow
 def test_consume_outlives_its_sasl_session(secure_broker: SecureBroker, run: Runner, unique: str):
     options = secure_broker.login("SCRAM-SHA-256", "admin", listener="REAUTH").cli_options()
     successes = secure_broker.count_events("reauthentications", "success")
