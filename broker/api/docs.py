@@ -1,6 +1,7 @@
 """Generates docs/reference/apis.md from the handler table. Run this module to print it.
 
-Handlers are created without calling `__init__`, because listing their routes needs no dependencies.
+Handlers are created without calling `__init__`, because listing their routes needs no dependencies. Compiled
+classes do not allow that, so the Produce and Fetch routes are built from their unbound methods.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersAp
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
-from odradek.broker.api.fetch.handler import FetchApi
+from odradek.broker.api.fetch.handler import FetchApi, build_fetch_route
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
 from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
@@ -22,7 +23,7 @@ from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
 from odradek.broker.api.metadata import MetadataApi
-from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.produce.handler import ProduceApi, build_produce_route
 from odradek.broker.api.telemetry.handler import TelemetryApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
@@ -31,8 +32,6 @@ from odradek.broker.network.route import Route
 from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
 
 HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
-    ProduceApi,
-    FetchApi,
     ListOffsetsApi,
     DeleteRecordsApi,
     MetadataApi,
@@ -62,7 +61,7 @@ HANDLER_CLASSES: tuple[type[ApiHandler], ...] = (
     GroupAdminApi,
     ApiVersionsApi,
 )
-"""The handlers that the broker instantiates. A test checks their routes against a real ApiVersions response."""
+"""The broker's other handlers besides Produce and Fetch. A test checks the routes against an ApiVersions response."""
 
 _INTRODUCTION = """\
 # APIs
@@ -88,7 +87,11 @@ The broker does not advertise {}.
 
 def documented_routes() -> dict[ApiKey, Route]:
     """Return the routes of all handler classes."""
-    return build_handler_table(handler_class.__new__(handler_class) for handler_class in HANDLER_CLASSES)
+    return {
+        ApiKey.PRODUCE: build_produce_route(ProduceApi.produce),  # type: ignore[arg-type]
+        ApiKey.FETCH: build_fetch_route(FetchApi.fetch),  # type: ignore[arg-type]
+        **build_handler_table(handler_class.__new__(handler_class) for handler_class in HANDLER_CLASSES),
+    }
 
 
 def render_apis() -> str:

@@ -8,11 +8,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import IPv6Address
+from logging import DEBUG
 from typing import Final
 
 from odradek.broker.security.acl import (
@@ -34,6 +34,8 @@ MAX_CACHED_DECISIONS: Final = 16_384
 MAX_CACHED_NAME_LENGTH: Final = 256
 _UNNAMED_RESOURCE: Final = "hardcode"
 """The name with which Kafka tests for access to a resource that has no ACL of its own."""
+
+_is_audit_level_enabled: Final = audit_logger.isEnabledFor  # bound once, because every request calls it
 
 _IMPLIED_BY: Final[dict[int, tuple[int, ...]]] = {
     AclOperation.DESCRIBE: (AclOperation.READ, AclOperation.WRITE, AclOperation.DELETE, AclOperation.ALTER),
@@ -106,7 +108,7 @@ class StandardAuthorizer:
             api_key: The API for the audit log, or -1 for HTTP. None leaves the decision out of the audit log.
         """
         is_allowed = self._get_decision(principal, host, permission, name)
-        if api_key is not None and (not is_allowed or audit_logger.isEnabledFor(logging.DEBUG)):
+        if api_key is not None and (not is_allowed or _is_audit_level_enabled(DEBUG)):
             self._audit.record_decision(is_allowed, principal, host, permission, name, api_key)
         return is_allowed
 

@@ -38,7 +38,7 @@ from odradek.broker.api.fetch.sessions import (
 )
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext, Route, RouteCodec
 from odradek.broker.partition.errors import InconsistentTopicIdRequested, PartitionError, UnknownTopicId
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
@@ -78,6 +78,12 @@ DISK_WAIT_MS: Final = 1_000
 """A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""
 
 _READ_ORDER: Final = attrgetter("order")
+
+
+def build_fetch_route(handler: Handler) -> Route:
+    """Return the Fetch route with `handler` as its handler."""
+    codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
+    return Route(ApiKey.FETCH, 4, 18, handler, (TOPIC_READ, CLUSTER_ACTION), codec)
 
 
 class FetchApi:
@@ -124,8 +130,7 @@ class FetchApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
-        return (Route(ApiKey.FETCH, 4, 18, self.fetch, codec=codec, permissions=(TOPIC_READ, CLUSTER_ACTION)),)
+        return (build_fetch_route(self.fetch),)
 
     def fetch(
         self, request: FetchParams, context: RequestContext
@@ -416,7 +421,7 @@ class _FetchReader:
             if self._is_from_follower:
                 self._is_checked_topic_allowed = self._context.is_authorized(CLUSTER_ACTION)
             else:
-                name = topic if isinstance(topic, str) else self._get_topic_name(topic)
+                name = topic if isinstance(topic, str) else self._resolve_topic_id(topic)
                 self._is_checked_topic_allowed = self._context.is_authorized(TOPIC_READ, name)
             self.checked_topic = topic
         cached.is_authorized = self._is_checked_topic_allowed
@@ -428,11 +433,12 @@ class _FetchReader:
         result.aborted_transactions = []
         result.pre_encode(self._context.api_version)
 
-    def _get_topic_name(self, topic_id: bytes) -> str:
+    def _resolve_topic_id(self, topic_id: bytes) -> str:
         topic_image = self._api.image().topics_by_id.get(topic_id)
         if topic_image is None:
             raise UnknownTopicId
-        return topic_image.name
+        self._topic_id, self._topic_name = topic_id, topic_image.name
+        return self._topic_name
 
     def _get_partition(self, params: PartitionParams) -> Partition:
         partitions, topic = self._api.partitions, params.topic
@@ -442,8 +448,7 @@ class _FetchReader:
             partition = partitions.find((self._topic_name, params.index))
             if partition is not None and partition.topic_id == topic:
                 return partition
-        self._topic_id, self._topic_name = topic, self._get_topic_name(topic)
-        partition = partitions.get(self._topic_name, params.index)
+        partition = partitions.get(self._resolve_topic_id(topic), params.index)
         if partition.topic_id != topic:
             raise InconsistentTopicIdRequested
         return partition

@@ -37,7 +37,7 @@ from odradek.broker.api.produce.transactions import (
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS, TRANSACTION_STATE
-from odradek.broker.network.route import TIME_SLICE_NS, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.errors import PartitionError, UnknownPartition, UnknownTopicId
@@ -133,6 +133,13 @@ class _Progress:
                 append.records = memoryview(bytearray(append.records))
 
 
+def build_produce_route(handler: Handler) -> Route:
+    """Return the Produce route with `handler` as its handler."""
+    codec = RouteCodec(decode_produce_request, encode_produce_response, collect_produce_error_codes, to_message_if_slow)
+    permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
+    return Route(ApiKey.PRODUCE, 0, 13, handler, permissions, codec, reject_below_version=3, is_pipelined=True)
+
+
 class ProduceApi:
     """Handles Produce.
 
@@ -169,13 +176,7 @@ class ProduceApi:
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
-        codec = RouteCodec(
-            decode_produce_request, encode_produce_response, collect_produce_error_codes, to_message_if_slow
-        )
-        permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
-        return (
-            Route(ApiKey.PRODUCE, 0, 13, self.produce, permissions, codec, reject_below_version=3, is_pipelined=True),
-        )
+        return (build_produce_route(self.produce),)
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.

@@ -34,7 +34,6 @@ class FakeHandler:
         return self._routes
 
 
-@pytest.mark.pure
 def test_every_served_version_is_declared() -> None:
     validate_route_versions(documented_routes())
 
@@ -58,12 +57,10 @@ def test_table_is_sorted_by_key() -> None:
     assert list(table) == [ApiKey.PRODUCE, ApiKey.FETCH]
 
 
-@pytest.mark.pure
 def test_controller_only_apis_are_not_advertised() -> None:
     assert not CONTROLLER_ONLY_APIS & documented_routes().keys()
 
 
-@pytest.mark.pure
 def test_only_produce_advertises_rejected_versions() -> None:
     differing = [key for key, route in documented_routes().items() if route.reject_below_version >= 0]
     assert differing == [ApiKey.PRODUCE]
