@@ -571,5 +571,4 @@ def build_endpoint_type_error(requested_type: int, actual_type: int, version: in
     return DescribeClusterResponse(
         error_code=code if version >= FIRST_VERSION_WITH_ENDPOINT_TYPES else ErrorCode.INVALID_REQUEST,
         error_message=message,
-        endpoint_type=requested_type,
     )

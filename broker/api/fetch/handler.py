@@ -10,8 +10,9 @@
 - The first partition with data returns at least one batch regardless of size limits, so that a consumer cannot get
   stuck on a large batch (KIP-74).
 - If the response would exceed the client's quota, it is replaced by an empty response with a throttle time (KIP-219).
-- A consumer needs READ on each topic, and a request with a replica id needs CLUSTER_ACTION instead. A session remembers
-  the allowed partitions until the ACLs change. Unlike in Kafka, a change also applies to a fetch that is delayed.
+- A consumer needs READ on each topic. A session remembers the allowed partitions until the ACLs change. Unlike in
+  Kafka, a change also applies to a fetch that is delayed.
+- A request with a replica id needs CLUSTER_ACTION instead, and never gets records, because there are no followers.
 
 A fetch that finds less than min_bytes waits in the purgatory until one of its partitions changes or max_wait_ms
 expires.
@@ -39,7 +40,13 @@ from odradek.broker.api.fetch.sessions import (
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext, Route, RouteCodec
-from odradek.broker.partition.errors import InconsistentTopicIdRequested, PartitionError, UnknownTopicId
+from odradek.broker.partition.errors import (
+    InconsistentTopicIdRequested,
+    NotLeader,
+    PartitionError,
+    UnknownLeaderEpoch,
+    UnknownTopicId,
+)
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
@@ -456,6 +463,10 @@ class _FetchReader:
     def _read_log(self, partition: Partition, cached: CachedPartition, result: PartitionResult) -> None:
         params, log = cached.params, partition.log
         partition.ensure_leader(params.current_leader_epoch)
+        if self._is_from_follower:  # there are no followers, so this is Kafka's response to an unknown replica
+            if params.current_leader_epoch >= 0:
+                raise UnknownLeaderEpoch(str(partition.tp))
+            raise NotLeader(partition.leader_id, partition.leader_epoch)
         offsets = log.offsets
         result.high_watermark = offsets.high_watermark
         result.last_stable_offset = offsets.last_stable_offset

@@ -174,4 +174,5 @@ async def test_replica_id_needs_cluster_action_instead_of_read(consumer: Secured
     consumer.authorizer.update(
         {b"id": Acl(*resource, ALICE, "*", AclOperation.CLUSTER_ACTION, AclPermissionType.ALLOW)}
     )
-    assert summarize(await consumer.fetch(("a", 0, 0), version=version)) == [(0, 1, [0])]
+    not_a_replica = (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1, [])
+    assert summarize(await consumer.fetch(("a", 0, 0), version=version)) == [not_a_replica]
