@@ -1,0 +1,45 @@
+"""Every API returns the same error codes and data as Kafka, for users with every relevant combination of ACLs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.acl_matrix.node import MatrixNode
+from tests.support.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, NOBODY, ROUTES, build_principals
+from tests.support.broker import BrokerProcess, KafkaProcess
+from tests.support.broker_pair import differences
+
+pytestmark = pytest.mark.jvm
+
+USERS_WITH_ALL_VERSIONS = (NOBODY, DESCRIBE_ONLY, EVERYTHING)
+"""The other users send only the oldest and the newest version of each request."""
+UNIMPLEMENTED_IN_KAFKA = {("controller", "describe_user_scram_credentials")}
+"""Kafka advertises this, but responds with UNKNOWN_SERVER_ERROR."""
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[MatrixNode, MatrixNode]]:
+    directory = tmp_path_factory.mktemp("acl-matrix")
+    with MatrixNode(BrokerProcess, directory / "ours") as ours, MatrixNode(KafkaProcess, directory / "kafka") as kafka:
+        yield ours, kafka
+
+
+def run_matrix(node: MatrixNode, listener: str, api: str) -> dict[str, object]:
+    route, results = ROUTES[listener, api], {}
+    for user in build_principals(route):
+        with node.connect(user, listener) as client:
+            for request in node.list_requests(api):
+                versions = [version for version in request.versions if route.supports(version)]
+                for version in versions if user in USERS_WITH_ALL_VERSIONS else sorted({versions[0], versions[-1]}):
+                    results[f"{user}: {request.title} v{version}"] = node.send(client, request, version)
+    return results
+
+
+@pytest.mark.parametrize(("listener", "api"), [key for key in ROUTES if key not in UNIMPLEMENTED_IN_KAFKA])
+def test_responses_match_kafka(nodes: tuple[MatrixNode, MatrixNode], listener: str, api: str) -> None:
+    ours, kafka = (run_matrix(node, listener, api) for node in nodes)
+    assert ours
+    different = differences(ours, kafka)
+    assert not different, "as (Odradek, Kafka):\n" + "\n".join(f"{case}: {pair}" for case, pair in different.items())
