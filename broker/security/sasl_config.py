@@ -29,6 +29,7 @@ from odradek.broker.security.jaas import (
 )
 from odradek.broker.security.sasl import SaslListener
 from odradek.broker.security.scram import SCRAM_MECHANISMS
+from odradek.config.definition import HIDDEN
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
@@ -274,7 +275,8 @@ def _check_classes(get: Callable[[str], Any], mechanism: str) -> None:
 def _check_entry(entry: JaasEntry, source: str) -> None:
     known_options = _KNOWN_OPTIONS.get(entry.login_module)
     if known_options is None:
-        raise InvalidConfig(f"the login module {entry.login_module} in {source} is not supported")
+        name = entry.login_module if "." in entry.login_module else HIDDEN  # otherwise it may be a misplaced password
+        raise InvalidConfig(f"the login module {name} in {source} is not supported")
     for name in entry.options:
         if not re.fullmatch(known_options, name):
             raise InvalidConfig(f"the option {name!r} of {entry.login_module} in {source} is not supported")
