@@ -34,7 +34,7 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
-	fuzz soak-resources bench-isolation bench-tools bench-kafka docs image clean
+	fuzz soak-resources bench-isolation bench-tools bench-kafka bench-security docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -55,6 +55,7 @@ help:
 	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
 	@echo "make bench-isolation   measure how hostile loads affect another client and memory (see ARGS=--help)"
 	@echo "make bench-kafka       benchmark against Apache Kafka (about an hour; see ARGS=--help)"
+	@echo "make bench-security    measure the cost of TLS and ACLs (about 10 minutes; see ARGS=--help)"
 	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
@@ -205,6 +206,9 @@ bench-tools: build/bench/loadgen build/bench/rdkafka-produce build/bench/records
 
 bench-kafka: setup dev jvm bench-tools $(BENCH_STAMP)
 	$(BIN)/python -m tests.bench.kafka $(ARGS)
+
+bench-security: setup dev jvm bench-tools
+	$(BIN)/python -m tests.bench.security $(ARGS)
 
 # --- docs and images ------------------------------------------------------------------------------------------------
 

@@ -78,7 +78,6 @@ func newProducer(index int, stats *requestStats) *kgo.Client {
 		log.Fatalf("unknown codec %q", *codec)
 	}
 	options := []kgo.Opt{
-		kgo.SeedBrokers(*broker),
 		kgo.AllowAutoTopicCreation(),
 		kgo.ProducerLinger(5 * time.Millisecond),
 		kgo.ProducerBatchCompression(compression),
@@ -94,7 +93,7 @@ func newProducer(index int, stats *requestStats) *kgo.Client {
 		// A retried batch waits for a metadata refresh, by default for up to 5 s, which is longer than a run.
 		options = append(options, kgo.MetadataMinAge(10*time.Millisecond))
 	}
-	return must(kgo.NewClient(options...))
+	return newClient(options...)
 }
 
 // produce sends records for the given number of seconds, then waits for all acknowledgements.
@@ -150,7 +149,7 @@ func consume() handler {
 	counts := make([]atomic.Int64, *clients)
 	for index := range counts {
 		group := fmt.Sprint(*topic, "-", os.Getpid(), "-", index)
-		client := must(kgo.NewClient(kgo.SeedBrokers(*broker), kgo.ConsumeTopics(*topic), kgo.ConsumerGroup(group)))
+		client := newClient(kgo.ConsumeTopics(*topic), kgo.ConsumerGroup(group))
 		go func() {
 			for {
 				fetches := client.PollFetches(ctx)
@@ -169,5 +168,30 @@ func consume() handler {
 			}
 		}
 		return report{"records": total}
+	}
+}
+
+// reread consumes the topic from its start, again and again, for the given number of seconds.
+func reread() handler {
+	client := newClient(kgo.ConsumeTopics(*topic), kgo.FetchMaxWait(10*time.Millisecond))
+	return func(seconds float64) report {
+		records := 0
+		elapsed := runClients(seconds, func(_ int, deadline time.Time) {
+			for time.Now().Before(deadline) {
+				fetches := client.PollFetches(ctx)
+				check(fetches.Err())
+				records += fetches.NumRecords()
+				rewound := map[int32]kgo.EpochOffset{}
+				fetches.EachPartition(func(partition kgo.FetchTopicPartition) {
+					if count := len(partition.Records); count > 0 && partition.Records[count-1].Offset+1 == partition.HighWatermark {
+						rewound[partition.Partition] = kgo.EpochOffset{Epoch: -1}
+					}
+				})
+				if len(rewound) > 0 {
+					client.SetOffsets(map[string]map[int32]kgo.EpochOffset{*topic: rewound})
+				}
+			}
+		})
+		return report{"records": records, "seconds": elapsed}
 	}
 }

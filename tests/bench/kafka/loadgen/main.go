@@ -1,4 +1,4 @@
-// Command loadgen drives a broker for the benchmark: loadgen produce|replay|consume|probe [flags].
+// Command loadgen drives a broker for the benchmark: loadgen MODE [flags].
 //
 // Every mode reads one number per line from standard input and responds with one line of JSON, so that the caller
 // can sample the broker between two phases. Any error ends the process with status 1.
@@ -7,14 +7,19 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"log"
+	"net"
 	"os"
 	"runtime/debug"
 	"strconv"
 	"sync"
 	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 var (
@@ -25,8 +30,9 @@ var (
 	codec       = flag.String("codec", "none", "produce: none, gzip, snappy, lz4 or zstd")
 	headers     = flag.Int("headers", 0, "produce: headers per record, at most 3")
 	transaction = flag.Int("transaction", 0, "produce: records per transaction; 0 disables transactions")
-	batchBytes  = flag.Int("batch-bytes", 0, "produce: maximum batch size; 0 is the client's default")
-	perRequest  = flag.Int("batches-per-request", 1, "replay: partitions in each request")
+	batchBytes  = flag.Int("batch-bytes", 0, "produce: maximum batch size; fetch: bytes per partition")
+	perRequest  = flag.Int("batches-per-request", 1, "replay, fetch: partitions in each request")
+	caFile      = flag.String("ca", "", "PEM file of the trusted certificate; enables TLS")
 
 	ctx = context.Background()
 )
@@ -38,9 +44,12 @@ type handler func(argument float64) report
 
 func main() {
 	log.SetFlags(0)
-	modes := map[string]func() handler{"produce": produce, "replay": replay, "consume": consume, "probe": probe}
+	modes := map[string]func() handler{
+		"produce": produce, "consume": consume, "reread": reread,
+		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
+	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("usage: loadgen produce|replay|consume|probe [-help]")
+		log.Fatal("usage: loadgen produce|consume|reread|replay|fetch|probe|connect [-help]")
 	}
 	check(flag.CommandLine.Parse(os.Args[2:]))
 	debug.SetGCPercent(300) // leaves more CPU time to the broker
@@ -48,6 +57,23 @@ func main() {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		check(json.NewEncoder(os.Stdout).Encode(handle(must(strconv.ParseFloat(lines.Text(), 64)))))
 	}
+}
+
+var tlsConfig = sync.OnceValue(func() *tls.Config {
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(must(os.ReadFile(*caFile)))
+	return &tls.Config{RootCAs: roots}
+})
+
+func dial(_ context.Context, network, address string) (net.Conn, error) {
+	if *caFile == "" {
+		return net.Dial(network, address)
+	}
+	return tls.Dial(network, address, tlsConfig())
+}
+
+func newClient(options ...kgo.Opt) *kgo.Client {
+	return must(kgo.NewClient(append(options, kgo.SeedBrokers(*broker), kgo.Dialer(dial))...))
 }
 
 // runClients calls run concurrently for each client and returns the elapsed seconds.

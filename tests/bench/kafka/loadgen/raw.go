@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"hash/crc32"
 	"io"
+	"log"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -18,13 +19,14 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
 const (
 	produceVersion   = 9
+	fetchVersion     = 12
 	replayInFlight   = 5
+	fetchInFlight    = 2
 	probeInterval    = 3 * time.Millisecond
 	probeConnections = 32
 )
@@ -79,14 +81,20 @@ type connection struct {
 }
 
 func connect() connection {
-	socket := must(net.Dial("tcp", *broker))
+	socket := must(dial(ctx, "tcp", *broker))
 	return connection{socket, bufio.NewReader(socket)}
+}
+
+// readFrame returns the next response with its size prefix.
+func (c connection) readFrame() []byte {
+	frame := make([]byte, 4+bigEndian.Uint32(must(c.reader.Peek(4))))
+	must(io.ReadFull(c.reader, frame))
+	return frame
 }
 
 // receive reads one Produce response and checks every error code.
 func (c connection) receive() {
-	frame := make([]byte, 4+bigEndian.Uint32(must(c.reader.Peek(4))))
-	must(io.ReadFull(c.reader, frame))
+	frame := c.readFrame()
 	response := kmsg.ProduceResponse{Version: produceVersion}
 	check(response.ReadFrom(frame[9:])) // after the size, correlation ID and header tags
 	for _, partition := range response.Topics[0].Partitions {
@@ -153,7 +161,7 @@ func (r replayer) run(deadline time.Time) (records int64) {
 func replay() handler {
 	var replayers []replayer
 	for range *clients {
-		client := must(kgo.NewClient(kgo.SeedBrokers(*broker)))
+		client := newClient()
 		producerID, _, err := client.ProducerID(ctx)
 		check(err)
 		go client.Close()
@@ -163,6 +171,77 @@ func replay() handler {
 		var records atomic.Int64
 		elapsed := runClients(seconds, func(index int, deadline time.Time) { records.Add(replayers[index].run(deadline)) })
 		return report{"records": records.Load(), "seconds": elapsed, "transactions": 0}
+	}
+}
+
+// fetch repeats one Fetch request for the given number of seconds. It decodes only the first response of each
+// connection, and checks that the others have the same size, so that the broker is the bottleneck.
+func fetch() handler {
+	message := kmsg.NewPtrFetchRequest()
+	message.Version, message.Topics = fetchVersion, []kmsg.FetchRequestTopic{{Topic: *topic}}
+	for index := range *perRequest {
+		partition := kmsg.NewFetchRequestTopicPartition()
+		partition.Partition, partition.PartitionMaxBytes = int32(index), int32(*batchBytes)
+		message.Topics[0].Partitions = append(message.Topics[0].Partitions, partition)
+	}
+	frame := kmsg.NewRequestFormatter(kmsg.FormatterClientID("loadgen")).AppendRequest(nil, message, 0)
+	var sockets []connection
+	var size, recordsPerResponse int
+	for range *clients {
+		socket := connect()
+		must(socket.Write(frame))
+		body, response := socket.readFrame(), kmsg.FetchResponse{Version: fetchVersion}
+		check(response.ReadFrom(body[9:]))
+		sockets, size, recordsPerResponse = append(sockets, socket), len(body), 0
+		for _, partition := range response.Topics[0].Partitions {
+			check(kerr.ErrorForCode(partition.ErrorCode))
+			for data := partition.RecordBatches; len(data) > countAt; {
+				length := leaderEpochAt + int(bigEndian.Uint32(data[lengthAt:]))
+				if length > len(data) {
+					break
+				}
+				recordsPerResponse, data = recordsPerResponse+int(bigEndian.Uint32(data[countAt:])), data[length:]
+			}
+		}
+	}
+	return func(seconds float64) report {
+		var responses atomic.Int64
+		elapsed := runClients(seconds, func(index int, deadline time.Time) {
+			socket, buffer := sockets[index], make([]byte, min(size, 1<<18))
+			for inFlight := 0; ; inFlight-- {
+				for ; inFlight < fetchInFlight && time.Now().Before(deadline); inFlight++ {
+					must(socket.Write(frame))
+				}
+				if inFlight == 0 {
+					return
+				}
+				if actual := 4 + int(bigEndian.Uint32(must(socket.reader.Peek(4)))); actual != size {
+					log.Fatalf("received %d bytes instead of %d", actual, size)
+				}
+				for left := size; left > 0; {
+					left -= must(socket.reader.Read(buffer[:min(left, len(buffer))]))
+				}
+				responses.Add(1)
+			}
+		})
+		return report{"records": responses.Load() * int64(recordsPerResponse), "seconds": elapsed}
+	}
+}
+
+// connectAll opens a connection for every client at the same time, waits for a response on each, and closes them.
+func connectAll() handler {
+	frame := kmsg.NewRequestFormatter().AppendRequest(nil, kmsg.NewPtrApiVersionsRequest(), 0)
+	return func(float64) report {
+		sockets := make([]connection, *clients)
+		elapsed := runClients(0, func(index int, _ time.Time) {
+			sockets[index] = connect()
+			must(sockets[index].Write(frame))
+			sockets[index].readFrame()
+		})
+		for _, socket := range sockets {
+			socket.Close()
+		}
+		return report{"seconds": elapsed}
 	}
 }
 
@@ -224,6 +303,6 @@ func probe() handler {
 		pending.Wait()
 		slices.Sort(latencies)
 		count := len(latencies)
-		return report{"records": count, "p50": latencies[count/2], "p99": latencies[count*99/100]}
+		return report{"records": count, "p50": latencies[count/2], "p99": latencies[count*99/100], "max": latencies[count-1]}
 	}
 }

@@ -93,9 +93,11 @@ int main(int argc, char **argv) {
         {"broker", required_argument, NULL, 'b'},  {"topic", required_argument, NULL, 't'},
         {"input", required_argument, NULL, 'i'},   {"codec", required_argument, NULL, 'c'},
         {"headers", required_argument, NULL, 'h'}, {"transaction", required_argument, NULL, 'x'},
-        {"version", no_argument, NULL, 'v'},       {0},
+        {"version", no_argument, NULL, 'v'},       {"ca", required_argument, NULL, 'a'},
+        {0},
     };
     const char *broker = "127.0.0.1:9092", *topic_name = "load", *input = "build/bench/records.tsv", *codec = "none";
+    const char *ca_file = NULL;
     int headers = 0, transaction = 0;
     for (int option; (option = getopt_long_only(argc, argv, "", options, NULL)) != -1;) {
         switch (option) {
@@ -105,6 +107,7 @@ int main(int argc, char **argv) {
         case 'c': codec = optarg; break;
         case 'h': headers = atoi(optarg); break;
         case 'x': transaction = atoi(optarg); break;
+        case 'a': ca_file = optarg; break;
         case 'v': puts(rd_kafka_version_str()); return 0;
         default: return 1;
         }
@@ -116,6 +119,10 @@ int main(int argc, char **argv) {
     configure(config, "bootstrap.servers", broker);
     configure(config, "compression.type", codec);
     configure(config, "linger.ms", "5");
+    if (ca_file) {
+        configure(config, "security.protocol", "SSL");
+        configure(config, "ssl.ca.location", ca_file);
+    }
     if (transaction) configure(config, "transactional.id", topic_name);
     rd_kafka_conf_set_dr_msg_cb(config, on_delivery);
     rd_kafka_conf_set_error_cb(config, on_error);
