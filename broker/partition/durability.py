@@ -263,6 +263,7 @@ class PartitionDurability(Generic[P_contra]):
         self._log = log
         self._background_io = background_io
         self._flush_barrier: DurabilityBarrier | None = None  # created when an append first requires a flush
+        self._explicit_flush_barrier: DurabilityBarrier | None = None  # for `flush`; does not cap the high watermark
         self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
         self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
         self._io_queue = log.disk.queue
@@ -276,6 +277,8 @@ class PartitionDurability(Generic[P_contra]):
         self._log = log
         self._io_queue = log.disk.queue
         self._queue_barrier = self._write_barrier = self._flush_barrier = None
+        if self._explicit_flush_barrier is not None:
+            self._explicit_flush_barrier.release(NO_HELD_OFFSET)  # a future log is flushed before it is promoted
         self._planned_flush_offset = 0
         log.direct_writes.enable_deferred_writes()
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
@@ -400,6 +403,20 @@ class PartitionDurability(Generic[P_contra]):
         if self._flush_barrier is not None:
             await self._flush_barrier.wait(end_offset)
 
+    async def flush(self) -> None:
+        """Flush the records appended so far, whatever the topic config, without holding back the high watermark.
+
+        On a full or hung disk, this waits until the disk recovers. It raises like `wait_until_durable`.
+        """
+        flushed_offset, end_offset = self._log.recovery_point, self._log.log_end_offset
+        if flushed_offset < end_offset:
+            barrier = self._explicit_flush_barrier
+            if barrier is None:
+                barrier = self._explicit_flush_barrier = DurabilityBarrier()
+            barrier.hold(flushed_offset, end_offset)
+            self._background_io.request_flush(self._partition, end_offset)
+            await barrier.wait(end_offset)
+
     def on_written(self) -> None:
         """Make the records of a completed direct write visible."""
         log = self._log
@@ -459,6 +476,8 @@ class PartitionDurability(Generic[P_contra]):
         Args:
             offset: All records below this offset are durable.
         """
+        if self._explicit_flush_barrier is not None:
+            self._explicit_flush_barrier.release(offset)
         barrier = self._flush_barrier
         if barrier is not None and barrier.is_holding:
             barrier.release(offset)
@@ -507,7 +526,7 @@ class PartitionDurability(Generic[P_contra]):
 
     def fail_waiting_appends(self, reason: Exception) -> None:
         """Fail the appends that await the disk and wake those that are queued."""
-        for barrier in (self._queue_barrier, self._write_barrier, self._flush_barrier):
+        for barrier in (self._queue_barrier, self._write_barrier, self._flush_barrier, self._explicit_flush_barrier):
             if barrier is not None:
                 barrier.fail(reason)
         self._pause_reasons = _NO_PAUSE_REASONS

@@ -10,7 +10,7 @@ from functools import partial
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.segment_check import run_check
-from odradek.broker.partition.transactions import append_marker
+from odradek.broker.partition.transactions import append_marker, get_writable_partition
 from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.views import LogConfig
@@ -114,6 +114,15 @@ class InternalTopicLog:
             The offset after the marker.
         """
         return await append_marker(self._partitions, TopicPartition(self._topic, partition), marker)
+
+    async def flush(self, partition: int) -> None:
+        """Flush the batches appended so far. Waits and raises like `append`.
+
+        Args:
+            partition: Partition index.
+        """
+        hosted_partition = await get_writable_partition(self._partitions, TopicPartition(self._topic, partition))
+        await hosted_partition.durability.flush()
 
     async def scan(self, partition: int) -> AsyncIterator[bytes]:
         """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.

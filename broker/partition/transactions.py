@@ -33,16 +33,22 @@ MarkerHandler = Callable[[int, TransactionMarker], Awaitable[object]]
 NO_SEQUENCE = -1
 
 
+async def get_writable_partition(partitions: PartitionManager, tp: TopicPartition) -> Partition:
+    """Return a partition as soon as no log directory move is replacing its log. Raises like `PartitionManager.get`."""
+    partition = partitions.get(*tp)
+    while partition.durability.is_replacing_log:
+        await partition.durability.wait_for_append_capacity()
+        partition = partitions.get(*tp)
+    return partition
+
+
 async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker: TransactionMarker) -> int:
     """Append a marker, wait until it may be acknowledged, and return the offset after it.
 
     The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when the
     disk falls behind.
     """
-    partition = partitions.get(*tp)
-    while partition.durability.is_replacing_log:
-        await partition.durability.wait_for_append_capacity()
-        partition = partitions.get(*tp)
+    partition = await get_writable_partition(partitions, tp)
     end_offset = partition.append_marker(marker).last_offset + 1
     await partition.durability.wait_until_durable(end_offset)
     return end_offset
@@ -80,6 +86,9 @@ class MarkerWriter:
     ) -> None:
         """End a transaction on a partition, with the durability of an acks=all write.
 
+        An abort marker is also flushed. If a power failure removed it after the coordinator has completed the
+        transaction, the producer's next commit would expose the aborted records. Consumers do not wait for that flush.
+
         Args:
             tp: The partition to write to.
             producer_id: The transaction's producer id.
@@ -102,6 +111,9 @@ class MarkerWriter:
         else:
             self._partitions.get(*tp).ensure_leader()
             await handler(tp.partition, marker)
+        if not is_commit:  # outside the handler, so that the coordinator's other writes do not wait
+            partition = await get_writable_partition(self._partitions, tp)
+            await partition.durability.flush()
 
 
 class TransactionSupportedOperation(Enum):

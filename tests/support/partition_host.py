@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import math
 from collections.abc import Callable, Mapping
@@ -116,9 +117,12 @@ class RecordingDiskIo:
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, int, int]] = []  # (operation, partition, offset)
+        self.completes_flushes = False  # report each flush as done in the next event loop iteration
 
     def request_flush(self, partition: Partition, below: int) -> None:
         self.requests.append(("flush", partition.tp.partition, below))
+        if self.completes_flushes:
+            asyncio.get_running_loop().call_soon(partition.durability.on_flushed, below)
 
     def schedule_timed_flush(self, partition: Partition) -> None:
         if partition.log.durability.ms_until_flush(NOW_MS) is not None:

@@ -46,6 +46,9 @@ class CoordinatorLog(Protocol):
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
         """Append a transaction marker, wait until the high watermark passes it, and return the offset after it."""
 
+    async def flush(self, partition: int) -> None:
+        """Wait until the batches appended so far would survive a power failure."""
+
     def scan(self, partition: int) -> AsyncIterator[bytes]:
         """Iterate over the log from its start, in chunks of one or more complete batches."""
 

@@ -47,11 +47,13 @@ from odradek.broker.coordinator.transaction.state import (
     ProducerIdAndEpoch,
     TransactionMetadata,
 )
+from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.errors import StorageError
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -307,6 +309,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     ) -> ProducerIdAndEpoch:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
+        An abort that does not bump the epoch is also flushed. If a power failure undid it, the producer would continue
+        the old transaction, and commit the records that it has aborted.
+
         Args:
             transactional_id: The producer's transactional id.
             producer: Its producer id and epoch.
@@ -320,8 +325,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             CoordinatorError: The producer is unknown or fenced, the transaction is still changing state, or it cannot
                 be committed or aborted in its current state.
         """
-        return await self._execute_with_producer_id(
-            self._partition_for(transactional_id),
+        partition = self._partition_for(transactional_id)
+        next_producer = await self._execute_with_producer_id(
+            partition,
             lambda shard, new_producer_id: shard.end_transaction(
                 transactional_id,
                 producer,
@@ -330,6 +336,12 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 new_producer_id=new_producer_id,
             ),
         )
+        if not is_commit and next_producer == producer:
+            try:
+                await self._log.flush(partition)
+            except (PartitionError, StorageError) as failure:
+                raise CoordinatorNotAvailable from failure
+        return next_producer
 
     async def _execute_with_producer_id(
         self, partition: int, operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]]

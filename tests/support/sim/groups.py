@@ -111,6 +111,7 @@ class MemoryLog:
 
     def __init__(self) -> None:
         self.batches: dict[int, list[bytes]] = {}
+        self.flushed_batch_counts: dict[int, int] = {}
         self.failure: Exception | None = None
         self.stall: asyncio.Event | None = None
         self.max_batch_bytes = 1_048_588
@@ -140,6 +141,9 @@ class MemoryLog:
             timestamp=START_MS,
         )
         return await self.append(partition, batch)
+
+    async def flush(self, partition: int) -> None:
+        self.flushed_batch_counts[partition] = len(self.batches.get(partition, ()))
 
     async def scan(self, partition: int) -> AsyncIterator[bytes]:
         for batch in self.batches.get(partition, ()):

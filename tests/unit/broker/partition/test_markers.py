@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.partition.errors import NotLeader, UnknownPartition
 from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, Partition, TransactionMarker
-from odradek.broker.partition.transactions import MarkerWriter
+from odradek.broker.partition.transactions import MarkerWriter, append_marker
 from odradek.protocol.records.batch import CONTROL_BIT, TRANSACTIONAL_BIT, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import parse_marker
@@ -18,9 +18,15 @@ from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost
 from tests.support.recording_watcher import RecordingWatcher
+from tests.support.sim.groups import settle
 
 PID = 7
 T0 = TopicPartition("t", 0)
+
+
+@pytest.fixture(autouse=True)
+def complete_flushes(hosted: PartitionHost) -> None:
+    hosted.recording_disk.completes_flushes = True
 
 
 def append(partition: Partition, *values: bytes, sequence: int = 0, epoch: int = 0, producer_id: int = PID) -> int:
@@ -154,3 +160,41 @@ async def test_late_batch_after_abort_is_rejected(hosted: PartitionHost) -> None
         with pytest.raises(InvalidTxnState):
             partition.append(batch)
     assert lso_and_high_watermark(partition) == (2, 2)
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
+    hosted: PartitionHost, *, has_handler: bool
+) -> None:
+    hosted.recording_disk.completes_flushes = False
+    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    if has_handler:
+        writer.register_handler("t", lambda index, marker: append_marker(hosted.manager, T0, marker))
+    append(partition, b"committed")
+    await end_transaction(writer)
+    assert not hosted.recording_disk.requests
+    append(partition, b"aborted", sequence=1)
+    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    await settle()
+    append(partition, b"open", producer_id=8)
+    assert hosted.recording_disk.requests == [("flush", 0, 4)]
+    assert lso_and_high_watermark(partition) == (4, 5) and partition.can_acknowledge(5, acks=-1)
+    partition.durability.on_flushed(3)
+    await settle()
+    assert not abort.done()
+    partition.durability.on_flushed(4)
+    await abort
+
+
+async def test_abort_stops_waiting_for_its_flush_when_the_log_is_moved_or_deleted(hosted: PartitionHost) -> None:
+    hosted.recording_disk.completes_flushes = False
+    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    await settle()
+    partition.durability.attach(partition.log)
+    await asyncio.wait_for(abort, 30)
+    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    await settle()
+    hosted.delete("t")
+    with pytest.raises(UnknownPartition):
+        await asyncio.wait_for(abort, 30)

@@ -33,6 +33,7 @@ class TransactionsHarness:
 
     def __init__(self, hosted: PartitionHost) -> None:
         self.hosted = hosted
+        hosted.recording_disk.completes_flushes = True
         self.partition: Partition = hosted.create("t", partitions=2)
         api = PartitionTransactionsApi(hosted.manager, MarkerWriter(hosted.manager))
         self.routes = {route.api_key: route for route in api.routes()}

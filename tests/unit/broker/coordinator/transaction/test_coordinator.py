@@ -93,6 +93,18 @@ async def test_older_transaction_version_does_not_bump_epoch_of_v2_client(server
     assert (rig.state("x").producer, rig.state("x").client_transaction_version) == (producer, 0)
 
 
+@pytest.mark.parametrize(("version", "is_commit"), [(0, False), (0, True), (2, False), (2, True)])
+async def test_abort_that_keeps_the_epoch_is_flushed_before_the_response(version: int, *, is_commit: bool) -> None:
+    rig = TransactionRig()
+    producer = await rig.begin("x", T0)
+    rig.partitions.stall = asyncio.Event()
+    await end_txn(rig, producer, is_commit=is_commit, version=version)
+    is_flushed = sum(rig.log.flushed_batch_counts.values()) == rig.log.batch_count()
+    assert is_flushed == (version < 2 and not is_commit)
+    rig.partitions.stall.set()
+    await settle()
+
+
 async def test_concurrent_end_txn_requests_write_one_marker() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
