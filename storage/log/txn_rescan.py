@@ -89,22 +89,15 @@ class TxnRescan:
         """
         count = 1 + sum([source.base_offset > start_offset for source, _, _ in self._record_sources])
         for source, path, size in reversed(self._record_sources[:count]):
-            log, step_position = LogFile(self._fs, path, size), 0
-            try:
-                for item in iter_segment(log, source.base_offset):
-                    batch = item if isinstance(item, BatchView) else item.restored
-                    if batch is not None:
-                        header = batch.header()
-                        if header.is_control:
-                            first_offsets.pop(header.producer_id, None)
-                        elif header.is_transactional and header.record_count:
-                            first_offsets.setdefault(header.producer_id, header.base_offset)
-                    if item.position - step_position >= WINDOW_BYTES:
-                        step_position = item.position
-                        log.close()  # the caller may discard the generator
-                        yield True
-            finally:
-                log.close()
+            for item in self._scan(source, path, size):
+                if item is None:
+                    yield True
+                elif isinstance(item, BatchView):
+                    header = item.header()
+                    if header.is_control:
+                        first_offsets.pop(header.producer_id, None)
+                    elif header.is_transactional and header.record_count:
+                        first_offsets.setdefault(header.producer_id, header.base_offset)
             yield True
 
     def run(self, stored: Sequence[AbortedTxn]) -> Iterator[TxnIndexChecker]:
@@ -118,22 +111,28 @@ class TxnRescan:
         for index in range(start, -1, -1):
             source, path, size = self._sources[index]
             txns = create_txn_checker(self._fs, self._directory, source.base_offset, () if index else stored, open_txns)
-            log, step_position = LogFile(self._fs, path, size), 0
-            try:
-                for item in iter_segment(log, source.base_offset):
-                    batch = item if isinstance(item, BatchView) else item.restored
-                    if batch is not None:
-                        txns.on_batch(batch.header(), batch.data())
-                    elif isinstance(item, DamagedRange) and item.may_hold_marker:
-                        txns.on_damage(item.first_offset, item.end_offset or MAX_OFFSET)
-                    if item.position - step_position >= WINDOW_BYTES:
-                        step_position = item.position
-                        log.close()  # the caller may discard the generator
-                        yield txns
-            finally:
-                log.close()
+            for item in self._scan(source, path, size):
+                if item is None:
+                    yield txns
+                elif isinstance(item, BatchView):
+                    txns.on_batch(item.header(), item.data())
+                elif item.may_hold_marker:
+                    txns.on_damage(item.first_offset, item.end_offset or MAX_OFFSET)
             for damage in source.damage:
                 if damage.reason == MISSING_BATCHES:
                     txns.on_damage(damage.first_offset, damage.end_offset or 0)
             open_txns = txns.ongoing()
             yield txns
+
+    def _scan(self, source: LogSegment, path: str, size: int) -> Iterator[BatchView | DamagedRange | None]:
+        """Yield a segment's intact or restored batches and its unreadable ranges, and None after about each MiB."""
+        log, step_position = LogFile(self._fs, path, size), 0
+        try:
+            for item in iter_segment(log, source.base_offset):
+                yield item if isinstance(item, BatchView) or item.restored is None else item.restored
+                if item.position - step_position >= WINDOW_BYTES:
+                    step_position = item.position
+                    log.close()  # the caller may discard the generator
+                    yield None
+        finally:
+            log.close()
