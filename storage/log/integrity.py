@@ -19,7 +19,7 @@ from typing import Final
 from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.state import LogState
 from odradek.storage.log.txn_rescan import TxnRescan, create_txn_checker
-from odradek.storage.producers.snapshot import find_ended_txns
+from odradek.storage.producers.snapshot import find_ended_txns, read_open_txns
 from odradek.storage.segment.damage import (
     MAX_EPOCH,
     MISSING_BATCHES,
@@ -64,6 +64,7 @@ class SegmentCheck:
         self._end_offset = min(state.segment_end_offset(segment), segment.base_offset + MAX_RELATIVE_OFFSET + 1)
         self._log_start_offset = state.offsets.log_start_offset
         self._expects_no_gap = expects_no_gap or bool(segment.damage)
+        self._may_have_gaps = state.may_have_gaps
         self._index_builder = self._create_index_builder()
         previous = state.segments.floor(segment.base_offset - 1)
         self._txns_at_start = () if previous is None else previous.open_txns
@@ -131,13 +132,14 @@ class SegmentCheck:
         scan = SegmentScan(items, self._index_builder, txns.on_batch, on_damage, self._progress, latest_epoch=MAX_EPOCH)
         while scan.run(WINDOW_BYTES):
             yield True
-        if txns.needs_earlier_segments:
+        next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
+        has_unexplained_gap = next_offset < self._end_offset and not self._may_have_gaps
+        if txns.needs_earlier_segments or (has_unexplained_gap and txns.ongoing() is None):
             self._rescan.is_started = True
             yield True
             for checker in self._rescan.run(decode_aborted_txns(stored)):
                 txns = checker
                 yield True
-        next_offset = max([scan.next_offset, *[damage.end_offset or 0 for damage in self._damage]])
         has_lost_abort = has_abort_in(stored, next_offset, self._end_offset)
         if self._state.config.is_compact:
             is_gap_damage = self._expects_no_gap and has_lost_abort
@@ -162,8 +164,12 @@ class SegmentCheck:
 
     def _find_lost_txns(self, txns: TxnIndexChecker, next_offset: int, lost_txns: dict[int, int]) -> Iterator[bool]:
         """Fill in the first offset by producer ID of each transaction whose marker is missing after the segment."""
-        ongoing = txns.first_offsets()
-        ended_ids = find_ended_txns(self._state.fs, self._snapshot.path, ongoing, next_offset, self._end_offset)
+        fs, path, ongoing = self._state.fs, self._snapshot.path, txns.first_offsets()
+        if self._may_have_gaps or not ongoing or next_offset >= self._end_offset:
+            ended_ids = find_ended_txns(fs, path, ongoing, next_offset, self._end_offset)
+        else:  # nothing explains the gap, so only the snapshot can show that a transaction did not end in it
+            open_txns = read_open_txns(fs, path, self._end_offset)
+            ended_ids = {key for key in ongoing if open_txns.get(key, next_offset) >= next_offset}
         if ended_ids and self._end_offset > self._log_start_offset:
             self._rescan.is_started = True
             yield True

@@ -48,7 +48,12 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.swap import complete_swaps, remove_temp_files
 from odradek.storage.log.truncation import truncate_fully
 from odradek.storage.log.txn_rescan import TxnRescan, create_txn_checker
-from odradek.storage.producers.snapshot import filter_snapshot_offsets, remove_stray_snapshots, take_snapshot
+from odradek.storage.producers.snapshot import (
+    filter_snapshot_offsets,
+    read_open_txns,
+    remove_stray_snapshots,
+    take_snapshot,
+)
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
@@ -245,6 +250,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         if end_offset > parameters.log_start_offset and not is_metadata_log:
             raise CorruptRecord(f"all segments are missing: path={state.path} log_end_offset={end_offset}")
     segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
+    state.may_have_been_compacted = parameters.cleaner_offset > 0 or not len(state.segments)
     if (
         parameters.had_clean_shutdown
         and parameters.log_start_offset > evidence.flushed_offset == parameters.recovery_point > 0
@@ -414,6 +420,13 @@ def _recover(
     segments = list(state.segments)
     unflushed_segments = _tail_segments_to_check(state, parameters)
     progress.remaining_segments = len(unflushed_segments)
+    if not state.may_have_gaps:
+        end_offsets = [
+            following.base_offset
+            for segment in (*segments_to_recover, *unflushed_segments)
+            if (following := state.segments.next_segment(segment)) is not None
+        ]
+        evidence = evidence._replace(open_txns={end: read_open_txns(state.fs, state.path, end) for end in end_offsets})
     for segment in segments[: len(segments) - len(unflushed_segments)]:
         if segment in segments_to_recover:
             _rebuild_producer_state_at(state, parameters, segment.base_offset)

@@ -705,6 +705,7 @@ class PartitionLog:
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
         state.producers.limit = stats.producer_ids
         state.recopy_from_offset = None
+        state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
         for segment in state.segments:
             segment.release_files()  # reopened and tracked on next use
         state.track_open_files(open_files)

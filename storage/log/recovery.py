@@ -7,7 +7,7 @@ write leaves or has nothing intact after it. Truncated bytes are first saved to 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
@@ -56,6 +56,8 @@ class FlushEvidence(NamedTuple):
     """Base offsets of the segments in which damage was kept before."""
     cleaner_offset: int
     """The cleaner has written and flushed the segments that start below this offset."""
+    open_txns: Mapping[int, Mapping[int, int]] = {}
+    """The result of `read_open_txns` by offset, for the snapshots that recovery replaces."""
 
 
 class SegmentRecovery:
@@ -150,9 +152,21 @@ class SegmentRecovery:
         has_index_evidence = not has_matching_indexes or has_abort_in(
             segment.txn_index.read_bytes(), gap.first_offset, end_offset
         )
-        is_lost = (is_short or has_index_evidence) if may_have_lost_txn_marker else (is_flushed and has_index_evidence)
+        if may_have_lost_txn_marker:
+            is_lost = is_short or has_index_evidence or not (state.may_have_gaps or self._do_txns_span(gap))
+        else:
+            is_lost = is_flushed and has_index_evidence
         if is_lost or (was_damaged and not state.config.is_compact):
             self._keep(gap)
+
+    def _do_txns_span(self, gap: DamagedRange) -> bool:
+        """Return whether the producer snapshot after a gap showed that no ongoing transaction ended in it."""
+        open_txns = self._evidence.open_txns.get(gap.end_offset or 0, {})
+        return all(
+            open_txns.get(entry.producer_id, gap.first_offset) < gap.first_offset
+            for entry in self._state.producers.producers.values()
+            if entry.has_ongoing_transaction
+        )
 
     def _may_have_lost_txn_marker(self) -> bool:
         """A crash can lose a rolled segment's last batches but keep later ones, whose commit would expose an abort."""

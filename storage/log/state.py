@@ -42,6 +42,7 @@ class LogState(LocalLog):
         "is_parent_dir_dirty",
         "is_topic_id_unsynced",
         "last_flush_ms",
+        "may_have_been_compacted",
         "on_rolled",
         "on_truncated",
         "on_writeback_due",
@@ -90,6 +91,7 @@ class LogState(LocalLog):
         # See odradek.storage.checkpoints.flush_state.
         self.recorded_flush_offset = 0
         self.roll_markers: tuple[int, ...] = ()
+        self.may_have_been_compacted = True  # cleared by loading a log that has no cleaner checkpoint
         self.last_flush_ms = clock.now_ms()  # written by flush
         self.on_rolled: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
         self.on_writeback_due: Callable[[], None] = _noop  # set by LogDurability.set_callbacks
@@ -103,6 +105,11 @@ class LogState(LocalLog):
         self.recopy_from_offset: int | None = None
         self.pending_deletion_offsets: tuple[int, ...] = ()  # first base offset of each unfinished SegmentDeletion
         self.producers = producers  # written by appends, recovery and truncation
+
+    @property
+    def may_have_gaps(self) -> bool:
+        """Whether compaction can explain offsets that are missing between two segments."""
+        return self.may_have_been_compacted or self.config.is_compact
 
     def reset(self) -> None:
         """Discard the loaded segments and producer state so that loading can restart."""

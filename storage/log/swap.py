@@ -141,6 +141,7 @@ class SegmentSwap:
         if sources is None or self._has_missing_files:
             return False
         state = self._state
+        state.may_have_been_compacted = True
         state.forget_roll_markers(self._roll_markers)
         base_offsets = {segment.base_offset for segment in self._group.segments}
         self._deletion = detach_segments(state, sources, retained_snapshots=base_offsets)

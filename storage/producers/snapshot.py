@@ -239,3 +239,18 @@ def find_ended_txns(
                 and not 0 <= entry.current_txn_first_offset < first_offset
             }
     return set()
+
+
+def read_open_txns(fs: FileSystem, directory: str, offset: int) -> dict[int, int]:
+    """Return the first offset by producer ID of the ongoing transactions in a snapshot, or none if it is unusable.
+
+    Args:
+        fs: File system.
+        directory: The log's directory.
+        offset: Offset of the snapshot.
+    """
+    try:
+        entries = decode_snapshot(fs.read_file(snapshot_path(directory, offset)))
+    except (FileNotFoundError, CorruptSnapshot):
+        return {}
+    return {e.producer_id: e.current_txn_first_offset for e in entries if e.current_txn_first_offset >= 0}

@@ -13,6 +13,7 @@ from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.stats import StorageStats
+from odradek.storage.producers.snapshot import encode_snapshot
 from odradek.storage.types import AppendOrigin
 from tests.support.corruption import batch_positions, flip_bits
 from tests.support.sim.faulty_fs import FaultyFS
@@ -592,6 +593,39 @@ def test_segment_that_is_lost_with_an_abort_marker_exposes_nothing(open_log, fil
         log.close()
 
 
+@pytest.mark.parametrize(("clean", "recovery_point"), [(True, 6), (False, 6), (False, 2), (False, 0)])
+@pytest.mark.parametrize("snapshots", ["intact", "missing", "without producers"])
+@pytest.mark.parametrize("lost_index", [None, 0, 1])
+def test_lost_segment_exposes_nothing_without_a_snapshot(open_log, file, clean, recovery_point, snapshots, lost_index):
+    log = open_log()
+    fields = {"producer_id": 8, "producer_epoch": 0, "is_transactional": True}
+    append(log, base_sequence=0, **fields)
+    log.roll()
+    append(log)
+    log.roll()
+    append_marker(log, 8, is_abort=True)
+    log.roll()
+    append(log)
+    append(log, base_sequence=1, **fields)
+    append_marker(log, 8, is_abort=False)
+    log.roll()
+    log.close()
+    for path in list(file(2).parent.glob(file(2, "*").name)):
+        path.unlink()
+    if snapshots == "missing":
+        for offset in (1, 3):
+            file(offset, "snapshot").unlink()
+    elif snapshots == "without producers":
+        file(3, "snapshot").write_bytes(encode_snapshot([]))
+    if lost_index is not None:
+        file(lost_index, "index").unlink()
+    for _ in range(2):
+        log = open_log(clean=clean, recovery_point=recovery_point, high_watermark=6)
+        assert [aborted_at(log, offset) for offset in (1, 0, 4)] == [[(8, 0)], [(8, 0)], []]
+        assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(2, 3)]
+        log.close()
+
+
 @pytest.mark.parametrize("is_abort", [True, False])
 def test_transaction_that_compaction_removed_with_its_marker_is_no_damage(open_log, file, is_abort):
     log = open_log(**COMPACT)
@@ -658,4 +692,9 @@ def test_gap_that_compaction_left_in_a_transaction_is_no_damage(open_log, file, 
         assert aborted_at(log, 0) == [] and not Path(log.path, "quarantine").exists()
         log.close_without_flush()
     file(0, "timeindex").write_bytes(b"")
-    assert aborted_at(open_log(cleaner_offset=4, **COMPACT), 0) == []
+    log = open_log(cleaner_offset=4, **COMPACT)
+    assert aborted_at(log, 0) == []
+    log.close_without_flush()
+    for path in list(file(0).parent.glob("*.snapshot")):
+        path.unlink()
+    assert aborted_at(open_log(cleaner_offset=4), 0) == []  # the cleanup policy has changed
