@@ -35,6 +35,7 @@ from odradek.storage.segment.names import (
     CLEANER_CHECKPOINT,
     CLUSTER_METADATA_TOPIC,
     DELETE_DIR_SUFFIX,
+    FIRST_FLUSHES_FILE,
     FUTURE_DIR_SUFFIX,
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
@@ -180,7 +181,7 @@ class LogDirLoader:
         try:
             self.log_dir.persist_meta_properties()
             self.log_dir.begin_loading(DATA_LOGS)
-            self.log_dir.remove_stale_tmp_files(CHECKPOINT_FILES)
+            self.log_dir.remove_stale_tmp_files((*CHECKPOINT_FILES, FIRST_FLUSHES_FILE))
         except (StorageFailure, OSError) as error:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
@@ -196,12 +197,31 @@ class LogDirLoader:
     def _find_logs(self) -> list[LogToLoad]:
         """List the directory's current and future logs, warning about unrecognized subdirectories."""
         names = [entry.name for entry in self._fs.list_dir(self.log_dir.path) if entry.is_dir]
+        self._apply_first_flushes(names)
         self.missing_logs = {tp for tp, offset in self.recovery_points.items() if offset > 0}
         return [
             log_to_load
             for name in names
             if name != REMOTE_INDEX_CACHE_DIR and (log_to_load := self._classify(name)) is not None
         ]
+
+    def _apply_first_flushes(self, names: Sequence[str]) -> None:
+        """Treat the first flush of a log that has no segment as checkpointed, so that the log counts as lost."""
+        journal = self.log_dir.first_flushes
+        journal.load()
+        if self.had_clean_shutdown or not journal.offsets:  # Kafka may have used the directory since they were written
+            return
+        lost = dict(journal.offsets)
+        for name in names:
+            parsed = parse_partition_dir(name)
+            if parsed is not None and parsed.tp in lost and parsed.suffix in ("", FUTURE_DIR_SUFFIX):
+                entries = self._fs.list_dir(os.path.join(self.log_dir.path, name))
+                if parsed.suffix or any(LOG_SUFFIX in entry.name for entry in entries):
+                    del lost[parsed.tp]
+        self.recovery_points, self.high_watermarks = (
+            {**offsets, **{tp: max(offset, offsets.get(tp, 0)) for tp, offset in lost.items()}}
+            for offsets in (self.recovery_points, self.high_watermarks)
+        )
 
     def _classify(self, name: str) -> LogToLoad | None:
         """Return the log to load from a subdirectory, if any. A `-delete` directory is added to `paths_to_delete`."""

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_offsets, write_offsets
+from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
 from odradek.storage.checkpoints.metadata_files import (
     MetaProperties,
     has_clean_shutdown,
@@ -34,6 +35,7 @@ from odradek.storage.env.disk_fs import DiskFileSystem, find_disk
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DirLocked, DiskFull, StorageFailure
 from odradek.storage.segment.names import (
+    HIGH_WATERMARK_CHECKPOINT,
     LOCK_FILE,
     META_PROPERTIES,
     RECOVERY_POINT_CHECKPOINT,
@@ -81,6 +83,7 @@ class LogDir:
         "_unloaded_log_kinds",
         "disk",
         "failure",
+        "first_flushes",
         "had_clean_shutdown",
         "is_new",
         "offline_logs",
@@ -102,6 +105,7 @@ class LogDir:
         self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
+        self.first_flushes = FirstFlushJournal(fs, path)
         self.unreadable_checkpoints: set[str] = set()  # file names
         self._stored_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # as read at startup or written since
         self._checkpoint_lock = RLock()
@@ -339,10 +343,19 @@ class LogDir:
             self._stored_checkpoints[name] = self._stored_checkpoints.get(name, {}) | snapshot
             self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
             self._last_checkpoints[name] = self._stored_checkpoints[name] = snapshot
+            self.first_flushes.checkpoints = tuple(
+                self._last_checkpoints.get(file, {}) for file in (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT)
+            )
+
+    def retain_first_flushes(self, has_log: Callable[[TopicPartition], bool]) -> None:
+        """Remove the first flushes that are checkpointed or have no log. Blocks and raises like `write_checkpoint`."""
+        if self.first_flushes.offsets and self.is_online and not self._unloaded_log_kinds:
+            retain = partial(self.first_flushes.retain, lambda tp: has_log(tp) or tp in self.offline_logs)
+            self._write_or_raise_storage_failure(retain)
 
     def has_checkpointed_offset(self, tp: TopicPartition) -> bool:
-        """Return whether a checkpoint file has, or is about to have, an offset above 0 for `tp`."""
-        return any(offsets.get(tp) for offsets in list(self._stored_checkpoints.values()))
+        """Return whether a checkpoint file or `first_flushes` has, or is about to have, an offset above 0 for `tp`."""
+        return any(offsets.get(tp) for offsets in [*self._stored_checkpoints.values(), self.first_flushes.offsets])
 
     def retain_checkpoint_entries(self, has_log: Callable[[TopicPartition], bool]) -> None:
         """Durably remove the entries that `has_log` rejects. Blocks and raises like `write_checkpoint`."""
@@ -350,6 +363,7 @@ class LogDir:
             for name, offsets in list(self._stored_checkpoints.items()):
                 if not all(map(has_log, offsets)):
                     self.write_checkpoint(name, {tp: offset for tp, offset in offsets.items() if has_log(tp)})
+        self.retain_first_flushes(has_log)
 
     def may_have_checkpoint_entry(self, tp: TopicPartition) -> bool:
         """Return whether a checkpoint file may contain an entry for the partition, possibly a stale one.

@@ -138,6 +138,7 @@ class LogRegistry:
 
     def add(self, tp: TopicPartition, log: PartitionLog, log_dir: LogDir) -> None:
         """Register a current log."""
+        log.durability.record_first_flush_in(log_dir.first_flushes)
         self.logs[tp] = log
         self.dir_by_partition[tp] = log_dir
 
@@ -250,6 +251,8 @@ class OffsetCheckpointWriter:
             offsets = {log.tp: offset for log in logs if (offset := get_offset(log)) is not None}
             try:
                 log_dir.write_checkpoint(name, offsets)
+                if name in (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT):
+                    log_dir.retain_first_flushes(self._registry.logs.__contains__)
             except StorageFailure as failure:
                 first_failure = first_failure or failure
         if first_failure is not None:

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from odradek.config.views import LONG_MAX
+from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
 from odradek.storage.checkpoints.flush_state import FlushedOffset, remove_roll_markers, write_flushed_offset
 from odradek.storage.env.fs import File
 from odradek.storage.errors import StorageFailure
@@ -128,6 +129,8 @@ class FlushPlan:
             self.removed_roll_markers = self._roll_markers
             if self._records_offset and not state.is_closed:  # a clean shutdown writes the checkpoints
                 write_flushed_offset(self._fs, state.path, FlushedOffset(self.target_offset))
+                if state.first_flushes is not None:
+                    state.first_flushes.record(state.tp, self.target_offset)
 
     def _sync_sealed(self, path: str) -> None:
         try:
@@ -213,6 +216,14 @@ class LogDurability:
         """
         self._state.on_rolled = on_rolled
         self._state.on_writeback_due = on_writeback_due
+
+    def record_first_flush_in(self, journal: FirstFlushJournal) -> None:
+        """Leave evidence of flushed records outside the partition directory.
+
+        Args:
+            journal: The journal of the log's log directory.
+        """
+        self._state.first_flushes = journal
 
     @property
     def fully_flushed_offset(self) -> int:

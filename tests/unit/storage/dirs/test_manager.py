@@ -448,3 +448,51 @@ def test_log_is_created_elsewhere_if_a_directory_cannot_be_listed(start_manager,
     fs.inject_fault("list_dir", tmp_path / "a", code=errno.EIO)
     assert manager.create(TopicPartition("t", 0), TOPIC_ID, CONFIG).path == str(tmp_path / "b/t-0")
     assert not manager.dirs[0].is_online
+
+
+@pytest.mark.parametrize("is_emptied", [False, True], ids=["removed", "emptied"])
+@pytest.mark.parametrize("checkpoint", ["none", "while empty", "recovery points", "high watermarks"])
+def test_log_that_is_lost_before_its_first_checkpoint_stays_offline(start_manager, tmp_path, is_emptied, checkpoint):
+    manager = start_manager(tmp_path)
+    flushed, empty = TopicPartition("t", 0), TopicPartition("t", 1)
+    logs = [manager.create(tp, TOPIC_ID, CONFIG) for tp in (flushed, empty)]
+    if checkpoint == "while empty":
+        manager.checkpoint_recovery_points()
+        manager.checkpoint_high_watermarks()
+    append(logs[0])
+    logs[0].advance_high_watermark(1)
+    for log in logs:
+        log.flush()
+    if checkpoint == "recovery points":
+        manager.checkpoint_recovery_points()
+    elif checkpoint == "high watermarks":
+        manager.checkpoint_high_watermarks()
+    kill(manager)
+    for log in logs:
+        shutil.rmtree(log.path)
+        if is_emptied:
+            os.mkdir(log.path)
+    for is_clean in (False, True, True):
+        manager = start_manager(tmp_path)
+        log_dir = manager.dirs[0]
+        with pytest.raises(StorageFailure):
+            manager.ensure_safe_to_recreate(flushed, log_dir.directory_id)
+        assert list(log_dir.offline_logs) == [flushed] and flushed not in manager.logs
+        manager.ensure_safe_to_recreate(empty, log_dir.directory_id)
+        manager.close(clean=is_clean)
+    assert not (tmp_path / "first-flushes").exists()
+
+
+def test_first_flush_of_a_deleted_log_does_not_apply_to_its_successor(start_manager, tmp_path, clock):
+    manager, tp, other = start_manager(tmp_path), TopicPartition("t", 0), TopicPartition("u", 0)
+    for log in [manager.create(key, TOPIC_ID, CONFIG) for key in (tp, other)]:
+        append(log)
+        log.flush()
+    manager.delete(tp)
+    manager.create(tp, bytes(reversed(TOPIC_ID)), CONFIG)
+    kill(manager)
+    for path in [*tmp_path.glob("t-0*"), tmp_path / "u-0"]:
+        shutil.rmtree(path)
+    with (tmp_path / "first-flushes").open("ab") as file:
+        file.write(b"\0\xff\nt 0 1")  # a torn entry
+    assert start_manager(tmp_path).loaders[0].missing_logs == {other}
