@@ -464,7 +464,7 @@ class Connection:
             position = start + size
             self._process_frame(buffer[start:position], time_slice_end_ns)
             if not is_small:
-                resources.run_queue.record_overrun(resources.monotonic_ns() - time_slice_end_ns)
+                resources.run_queue.record_overrun(time_slice_end_ns, resources.monotonic_ns())
         self._is_buffer_full = end - position >= threshold
         if position == end or self.closed:
             if self._buffered_bytes:

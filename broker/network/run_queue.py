@@ -35,6 +35,7 @@ class RunQueue:
         self._is_scheduled = False
         self._scheduled_at_ns = 0
         self._overrun_ns = 0
+        self._counted_until_ns = 0
 
     def __len__(self) -> int:
         return len(self._callbacks)
@@ -44,12 +45,13 @@ class RunQueue:
         """Whether requests that may be expensive must wait for a turn instead of starting in this iteration."""
         return self._overrun_ns >= MAX_OVERRUN_NS
 
-    def record_overrun(self, overrun_ns: int) -> None:
-        """Count a time slice towards MAX_OVERRUN_NS if it ended `overrun_ns` > 0 nanoseconds late."""
-        if overrun_ns > 0:
+    def record_overrun(self, time_slice_end_ns: int, now_ns: int) -> None:
+        """Count a time slice towards MAX_OVERRUN_NS if it is late. Another call for it adds only the time since."""
+        if now_ns > time_slice_end_ns:
             if not self._overrun_ns:
                 asyncio.get_running_loop().call_soon(self._reset_overrun)
-            self._overrun_ns += TIME_SLICE_NS + overrun_ns
+            self._overrun_ns += now_ns - max(time_slice_end_ns - TIME_SLICE_NS, self._counted_until_ns)
+            self._counted_until_ns = now_ns
 
     def _reset_overrun(self) -> None:
         self._overrun_ns = 0

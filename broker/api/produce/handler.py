@@ -254,7 +254,7 @@ class ProduceApi:
             or append.validation.header.attributes & CODEC_MASK
             or append.validation.buffer is not None
         ):
-            self._run_queue.record_overrun(self._monotonic_ns() - context.time_slice_end_ns)
+            self._run_queue.record_overrun(context.time_slice_end_ns, self._monotonic_ns())
         return position > progress.position
 
     def _run_time_slice(self, progress: _Progress) -> bool:
