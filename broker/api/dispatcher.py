@@ -134,6 +134,10 @@ class _RouteEntry:
         self.response_limit = stats.limits.response_size
         self._codec = route.codec
 
+    def is_listing(self, request: Any) -> bool:
+        is_listing = self.route.is_listing
+        return is_listing if isinstance(is_listing, bool) else is_listing(request)
+
     def decode(self, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
         """Decode a request body. Message classes are imported on first use, to keep startup fast."""
         if self._codec is not None:
@@ -445,7 +449,7 @@ class RequestDispatcher:
             raise
         except OSError as import_failure:  # the codec is imported on first use, which needs a file descriptor
             raise entry.record_failure(import_failure, context) from import_failure
-        if entry.listing_slots is not None:
+        if entry.listing_slots is not None and entry.is_listing(request):
             pending = _DispatchedRequest(entry, context, started_ns, self)
             return _start_listing(pending, request, len(frame), entry.listing_slots)
         self.attach_quotas(entry, context, len(frame), started_ns)

@@ -197,7 +197,7 @@ class Route:
         is_quota_exempt: True for inter-broker requests, which are never throttled.
         is_pipelined: Whether a connection may process further requests of this API while a response is delayed.
         is_listing: Whether a small request can make the handler list state of any size, such as all groups. The
-            dispatcher then limits how many requests of this API run at a time.
+            dispatcher then limits how many requests of this API run at a time. A function decides per request.
     """
 
     api_key: ApiKey
@@ -209,7 +209,7 @@ class Route:
     reject_below_version: int = -1
     is_quota_exempt: bool = False
     is_pipelined: bool = False
-    is_listing: bool = False
+    is_listing: bool | Callable[[Any], bool] = False
 
     @property
     def min_accepted_version(self) -> int:

@@ -132,6 +132,10 @@ class _Requester(NamedTuple):
     member_epoch: int = -1
 
 
+def _fetches_all_topics(request: OffsetFetchRequest) -> bool:
+    return request.topics is None or any(group.topics is None for group in request.groups)
+
+
 class GroupOffsetsApi:
     """Handles OffsetCommit and OffsetFetch.
 
@@ -148,7 +152,14 @@ class GroupOffsetsApi:
         """Return the routes for the APIs that this handler serves."""
         return (
             Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit, permissions=(GROUP_READ, TOPIC_READ)),
-            Route(ApiKey.OFFSET_FETCH, 1, 10, self.offset_fetch, permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE)),
+            Route(
+                ApiKey.OFFSET_FETCH,
+                1,
+                10,
+                self.offset_fetch,
+                permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE),
+                is_listing=_fetches_all_topics,
+            ),
         )
 
     # -- commit -----------------------------------------------------------------------------------------------------
