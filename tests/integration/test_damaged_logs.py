@@ -1,11 +1,13 @@
 """A broker keeps, serves and reports what is left of damaged logs."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import closing
 
 import pytest
 
+from odradek.protocol.messages.elect_leaders import ElectLeadersRequest
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
@@ -21,6 +23,8 @@ OFFSETS = "__consumer_offsets"
 RECOVERY_POINTS = "recovery-point-offset-checkpoint"
 KAFKA_STORAGE_ERROR = 56
 LEADER_NOT_AVAILABLE = 5
+PREFERRED_LEADER_NOT_AVAILABLE = 80
+ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
@@ -227,3 +231,24 @@ def test_kafka_ignores_the_quarantine(broker, tmp_path):
             records = batches.parse_records(client.fetch_all("t", offset=1))
     assert [record.value for record in records] == [b"b", b"c", b"d"]
     assert set(broker.data_directory.glob("*/quarantine/*")) == files
+
+
+def test_partition_that_is_emptied_before_its_first_checkpoint_stays_offline_until_repaired(broker):
+    broker.properties |= {"log.flush.interval.messages": "1", "log.flush.offset.checkpoint.interval.ms": "3600000"}
+    with start(broker) as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("a", "b"))
+    broker.kill()
+    directory = partition_dir(broker, "t")
+    shutil.rmtree(directory)
+    directory.mkdir()
+    with start(broker) as client:
+        assert "t-0" in broker.http_get("/healthz")
+        for election_type, error_code in enumerate((PREFERRED_LEADER_NOT_AVAILABLE, ELIGIBLE_LEADERS_NOT_AVAILABLE)):
+            response = client.call(ElectLeadersRequest(election_type=election_type, topic_partitions=None), 2)
+            (topic,) = response.replica_election_results
+            assert [result.error_code for result in topic.partition_result] == [error_code]
+    broker.stop()
+    assert cli.run_unchecked("repair", "--execute", str(broker.data_directory)).code == 0
+    with start(broker, "t") as client:
+        assert client.append("t", batches.from_values("c")) == 2

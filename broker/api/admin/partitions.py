@@ -181,7 +181,8 @@ class ElectLeadersApi:
                 return ElectLeadersResponse()
             election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
-                lambda image: plan_elections(image, election_type, partitions), size=len(partitions)
+                lambda image: plan_elections(image, election_type, partitions, self._controller.damaged_partitions),
+                size=len(partitions),
             )
         except MetadataError as exc:
             results = await collect(ElectionResult(tp, exc) for tp in partitions)
@@ -207,7 +208,9 @@ class ElectLeadersApi:
             authorize(context, CLUSTER_ALTER)
             election_type = parse_election_type(request.election_type)
             results = await self._controller.execute(
-                lambda image: plan_elections(image, election_type, list(all_partitions(image))),
+                lambda image: plan_elections(
+                    image, election_type, list(all_partitions(image)), self._controller.damaged_partitions
+                ),
                 size=sum(len(topic.partitions) for topic in self._controller.image.topics_by_id.values()),
             )
         except MetadataError as exc:

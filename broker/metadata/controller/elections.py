@@ -8,7 +8,7 @@ Source: ReplicationControlManager.electLeaders, PartitionChangeBuilder.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -62,7 +62,10 @@ def parse_election_type(code: int) -> ElectionType:
 
 
 def plan_elections(
-    image: MetadataImage, election_type: ElectionType, partitions: Sequence[TopicPartition]
+    image: MetadataImage,
+    election_type: ElectionType,
+    partitions: Sequence[TopicPartition],
+    damaged: Container[TopicPartition] = (),
 ) -> ControllerResult[list[ElectionResult]]:
     """Validate an ElectLeaders request and generate its metadata records.
 
@@ -70,6 +73,7 @@ def plan_elections(
         image: Metadata to validate against.
         election_type: Preferred or unclean.
         partitions: The partitions to elect leaders for.
+        damaged: The partitions whose log could not be loaded, which have no eligible leader.
 
     Returns:
         The records, and one result per partition in request order. Errors are reported in the results, not raised.
@@ -78,7 +82,7 @@ def plan_elections(
     results: list[ElectionResult] = []
     for tp in partitions:
         try:
-            record = _build_election_record(image, election_type, tp)
+            record = _build_election_record(image, election_type, tp, is_damaged=tp in damaged)
             if len(records) == MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of partitions per request.")
             records.append(record)
@@ -101,7 +105,7 @@ def all_partitions(image: MetadataImage) -> Iterable[TopicPartition]:
 
 
 def _build_election_record(
-    image: MetadataImage, election_type: ElectionType, tp: TopicPartition
+    image: MetadataImage, election_type: ElectionType, tp: TopicPartition, *, is_damaged: bool
 ) -> PartitionChangeRecord:
     topic = image.topics_by_name.get(tp.topic)
     if topic is None:
@@ -112,7 +116,9 @@ def _build_election_record(
     has_leader = partition.leader != NO_LEADER
     if has_leader and (election_type is ElectionType.UNCLEAN or partition.leader == partition.replicas[0]):
         raise ElectionNotNeeded("Leader election not needed for topic partition.")
-    available = [broker_id for broker_id in partition.replicas if _can_lead(image, partition, broker_id)]
+    available = [
+        broker_id for broker_id in partition.replicas if not is_damaged and _can_lead(image, partition, broker_id)
+    ]
     in_sync = [broker_id for broker_id in available if broker_id in partition.isr]
     change = PartitionChangeRecord(partition_id=tp.partition, topic_id=topic.topic_id)
     if election_type is ElectionType.PREFERRED:

@@ -63,7 +63,7 @@ from odradek.broker.metadata.errors import (
     TopicDeletionDisabled,
 )
 from odradek.broker.metadata.features import METADATA_VERSION
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.image import LOST_DIR, MetadataDelta, MetadataImage
 from odradek.broker.metadata.log import MetadataLog, Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.snapshot import (
@@ -80,6 +80,7 @@ from odradek.protocol.stored.cluster import AbortTransactionRecord
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
@@ -163,6 +164,8 @@ class Controller:
         self.image = MetadataImage("")
         # The committed image plus all uncommitted records. The next operation is validated against it.
         self._pending_image = self.image
+        # The partitions that got no leader at startup, because their logs could not be loaded.
+        self.damaged_partitions: frozenset[TopicPartition] = frozenset()
         # Whether the log ends inside a transaction. Set by load.
         self._has_open_transaction = False
         # Operations that are appended but not yet published, in log order.
@@ -228,6 +231,7 @@ class Controller:
         Raises:
             StorageError: The metadata log cannot be written.
         """
+        self.damaged_partitions = frozenset(tp for tp, directory in assignments.items() if directory == LOST_DIR)
         self._log.begin_epoch()
         self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
         if self._has_open_transaction:

@@ -12,8 +12,8 @@ from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.stats import StorageStats
 from odradek.storage.producers.snapshot import encode_snapshot
+from odradek.storage.stats import StorageStats
 from odradek.storage.types import AppendOrigin
 from tests.support.corruption import batch_positions, flip_bits
 from tests.support.sim.faulty_fs import FaultyFS
