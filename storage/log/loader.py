@@ -27,6 +27,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
@@ -250,7 +251,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         if end_offset > parameters.log_start_offset and not is_metadata_log:
             raise CorruptRecord(f"all segments are missing: path={state.path} log_end_offset={end_offset}")
     segments_to_recover = _load_segments(state, files, parsed_names)  # pass 3
-    state.may_have_been_compacted = parameters.cleaner_offset > 0 or not len(state.segments)
+    state.may_have_been_compacted = _may_have_been_compacted(state, parameters)
     if (
         parameters.had_clean_shutdown
         and parameters.log_start_offset > evidence.flushed_offset == parameters.recovery_point > 0
@@ -293,6 +294,13 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
         segment.release_files()
+
+
+def _may_have_been_compacted(state: LogState, parameters: LoadParameters) -> bool:
+    """Return False if nothing suggests compaction. A segment that was split after an offset overflow does."""
+    base_offsets = state.segments.base_offsets()
+    was_split = any(end - start > MAX_RELATIVE_OFFSET for start, end in pairwise(base_offsets))
+    return parameters.cleaner_offset > 0 or was_split or not base_offsets
 
 
 def _collect_evidence(
