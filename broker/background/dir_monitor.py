@@ -16,6 +16,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
 from odradek.broker.metadata.controller.quorum_controller import Controller
@@ -33,6 +34,10 @@ from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
 from odradek.storage.errors import StorageFailure
+
+STARTUP_POOL = "startup"
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -277,6 +282,23 @@ class DiskStallMonitor:
         """Abandon any disk that hangs before `start`. Its operations then fail, which takes its directory offline."""
         if self._queues:
             self._check()
+
+    async def run_startup_step(self, step: Callable[[], T]) -> T:
+        """Run a step that may use every disk. If one is isolated, use a thread, so that health probes get a response.
+
+        Nothing else uses the logs during startup, so the step may change them.
+        """
+        if not self._queues:
+            return step()
+
+        def run() -> T:
+            self.limit_waits()
+            return step()
+
+        try:
+            return await self._executors.run_io(STARTUP_POOL, run)
+        finally:
+            self.limit_waits()
 
     def limit_waits(self) -> None:
         """Apply the startup timeout to the calling thread, which uses all disks, instead of the previous caller."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader
@@ -74,11 +74,12 @@ class LogRecoveryManager:
             _format_progress(loader, self.elapsed_seconds) for loader in self.loaders if loader.remaining_log_count
         )
 
-    async def load(self, config_for: LogConfigProvider) -> None:
+    async def load(self, config_for: LogConfigProvider, run_step: RunInExecutor) -> None:
         """Load the logs of all directories. An I/O error takes the affected directory offline.
 
         Args:
             config_for: Returns the log config of a partition.
+            run_step: Runs the blocking steps that span all directories.
 
         Raises:
             DuplicateLog: Two directories hold a log of the same partition.
@@ -87,7 +88,7 @@ class LogRecoveryManager:
         self._started_ns = self._monotonic_ns()
         loaders = self._logs.begin_loading(config_for)
         await asyncio.gather(*(self._run(loader, [loader.discover_logs]) for loader in loaders))
-        self._logs.resolve_duplicate_logs()
+        await run_step(self._logs.resolve_duplicate_logs)
         await asyncio.gather(*(self._run(loader, [loader.mark_in_use]) for loader in loaders))
         self._progress_timer = self._scheduler.call_later(PROGRESS_INTERVAL_MS, self._log_progress)
         try:
@@ -95,7 +96,7 @@ class LogRecoveryManager:
         finally:
             self._progress_timer.cancel()
             self._ended_ns = self._monotonic_ns()
-        self._logs.finish_loading()
+        await run_step(self._logs.finish_loading)
 
     async def _run(self, loader: LogDirLoader, calls: Sequence[Callable[[], None]]) -> None:
         """Run a loading phase in threads, unless the directory has failed. Its disk may be abandoned meanwhile."""

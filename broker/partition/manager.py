@@ -16,6 +16,7 @@ from odradek.broker.metadata.image import (
     PartitionDelta,
     PartitionImage,
     TopicImage,
+    iter_partition_deltas,
 )
 from odradek.broker.metadata.topic_names import TRANSACTION_STATE
 from odradek.broker.partition.durability import PartitionIo
@@ -82,7 +83,8 @@ class PartitionManager:
         # Partitions whose log could not be created or recovered yet, because the disks were full or stalled.
         self._postponed: dict[TopicPartition, PartitionDelta] = {}
         self.topic_stats = BrokerTopicStats()
-        self._has_image = False  # stray logs are identified once, when the first image is published
+        self._has_image = False
+        self._is_reconciled = False  # set by reconcile_logs
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
 
     def __iter__(self) -> Iterator[Partition]:
@@ -305,6 +307,26 @@ class PartitionManager:
                 assignments[entry.topic_partition] = log_dir.directory_id
         return assignments
 
+    def reconcile_logs(self, image: MetadataImage) -> None:
+        """Rename stray logs and create missing ones, once. Blocks; may run in any thread while no partition is hosted.
+
+        Args:
+            image: The first image. Publishing it calls this method if that is still necessary.
+        """
+        if self._is_reconciled:
+            return
+        self._is_reconciled = True
+        self._logs.stats.had_transactions = TRANSACTION_STATE in image.topics_by_name
+        self._mark_stray_logs(image)
+        for topic in image.topics_by_name.values():
+            for entry in iter_partition_deltas(topic):
+                tp = entry.topic_partition
+                log = self._logs.logs.get(tp)
+                if self._node_id not in entry.image.replicas or (log is not None and log.topic_id is not None):
+                    continue
+                if not self._logs.is_recovery_postponed(tp) and not self._keep_offline_if_unavailable(entry):
+                    self._open_log(entry, self._get_log_config(topic.name, image), is_new=False)
+
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create, update and delete partitions to match an image. Disk errors are handled, not raised.
 
@@ -330,13 +352,13 @@ class PartitionManager:
         is_first_image = not self._has_image
         if is_first_image:
             self._has_image = True
-            self._logs.stats.had_transactions = TRANSACTION_STATE in image.topics_by_name
-            self._mark_stray_logs(image)
+            self.reconcile_logs(image)
         for topic in delta.deleted_topics:
             yield from self._delete_topic(topic, image)
         config_cache: dict[str, LogConfig] = {}
         for entry in delta.created_partitions:
-            self._create_or_update_partition(entry, image, config_cache, is_new=not is_first_image)
+            if not is_first_image or entry.topic_partition not in self._offline:  # otherwise it is already reported
+                self._create_or_update_partition(entry, image, config_cache, is_new=not is_first_image)
             yield
         for entry in delta.changed_partitions:
             self._create_or_update_partition(entry, image, config_cache, is_new=False)
@@ -398,7 +420,7 @@ class PartitionManager:
         self._leaderless_epochs[tp] = partition_image.leader_epoch
         return True
 
-    def _open_partition(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
+    def _open_log(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> PartitionLog | None:
         tp, topic_id = entry.topic_partition, entry.topic.topic_id
         try:
             log = self._logs.logs.get(tp)
@@ -414,6 +436,12 @@ class PartitionManager:
         except (StorageError, OSError) as failure:
             logger.error("partition offline partition=%s reason=%s", tp, failure)
             self._offline.add(tp)
+            return None
+        return log
+
+    def _open_partition(self, entry: PartitionDelta, config: LogConfig, *, is_new: bool) -> Partition | None:
+        tp, log = entry.topic_partition, self._open_log(entry, config, is_new=is_new)
+        if log is None:
             return None
         self._offline.discard(tp)
         log.config = config
@@ -461,7 +489,9 @@ class PartitionManager:
         try:
             log.assign_topic_id(topic_id)
         except StorageFailure as failure:
-            self.handle_storage_failure(failure)
+            log_dir = self._logs.dir_for_path(failure.path)
+            if log_dir is not None and not failure.is_transient:
+                self._logs.handle_log_dir_failure(log_dir, failure)  # reported when the image is published
         return True
 
     def _delete_topic(self, topic: TopicImage, image: MetadataImage) -> Iterator[None]:

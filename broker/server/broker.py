@@ -286,7 +286,8 @@ class Broker:
 
     async def _load_metadata(self) -> None:
         runtime, storage = self._runtime, self._storage
-        log = open_metadata_log(
+        open_log = partial(
+            open_metadata_log,
             fs=storage.fs,
             clock=runtime.clock,
             rng=runtime.rng,
@@ -298,7 +299,7 @@ class Broker:
             initial_credentials=self._initial_credentials,
         )
         runtime.controller = Controller(
-            log=log,
+            log=await storage.stall_monitor.run_startup_step(open_log),
             topic_policy=build_topic_policy(
                 runtime.static_resolver,
                 runtime.config,
@@ -346,6 +347,7 @@ class Broker:
                 incarnation_id=random_uuid(runtime.rng.random_bytes),
             ),
             storage.partitions.startup_assignments(runtime.image()),
+            storage.reconcile_logs,
         )
         storage.partitions.log_offline_partitions()
         storage.stall_monitor.start()

@@ -221,12 +221,16 @@ class StorageComponents:
         """Open and recover all logs with their topic configs."""
         image = self._runtime.image()
         topic_config = cache(lambda topic: self._runtime.dynamic_config.log_config(topic, image))
-        await self.recovery.load(lambda tp: topic_config(tp.topic))
-        self._on_descriptor_shortage.may_evict = True
+        await self.recovery.load(lambda tp: topic_config(tp.topic), self.stall_monitor.run_startup_step)
         if not any(self.logs.online_dirs()):
             raise NoUsableDir("all log directories failed during log loading")
         if self.metadata_dir.failure is not None:
             raise self.metadata_dir.failure
+
+    async def reconcile_logs(self, image: MetadataImage) -> None:
+        """Do the disk I/O for the first image, before it is published."""
+        await self.stall_monitor.run_startup_step(lambda: self.partitions.reconcile_logs(image))
+        self._on_descriptor_shortage.may_evict = True
 
     async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create the logs of new partitions, and apply a large change to the partitions, before it is published."""

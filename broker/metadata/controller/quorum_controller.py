@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from types import NoneType
@@ -216,7 +216,12 @@ class Controller:
         self.image = self._pending_image
         return self.image
 
-    async def start(self, registration: BrokerRegistration, assignments: DirectoryAssignments) -> MetadataImage:
+    async def start(
+        self,
+        registration: BrokerRegistration,
+        assignments: DirectoryAssignments,
+        before_publish: Callable[[MetadataImage], Awaitable[None]] | None = None,
+    ) -> MetadataImage:
         """Begin a quorum epoch, register this broker and elect it leader of its partitions.
 
         Call after `load` and before serving requests, since it blocks on disk I/O.
@@ -224,6 +229,7 @@ class Controller:
         Args:
             registration: This broker's registration.
             assignments: The actual log directory of each local partition.
+            before_publish: Awaited with the first image, once it is committed.
 
         Returns:
             The first published image.
@@ -246,6 +252,8 @@ class Controller:
         for batch_start in range(0, len(changes), MAX_RECORDS_PER_OPERATION):
             self._append_and_replay(changes[batch_start : batch_start + MAX_RECORDS_PER_OPERATION])
         await self._commit()
+        if before_publish is not None:
+            await before_publish(self._pending_image)
         self.image = self._pending_image
         self._started = True
         self._publishers.publish_initial(self.image)

@@ -17,6 +17,7 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import ManualClock
+from tests.support.sim.groups import run_inline
 from tests.support.sim.logs import append, batch
 
 CONFIG = LogConfig()
@@ -84,7 +85,7 @@ async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> No
     assert len(expected) == 20
     for threads in (1, 2, 7):
         startup = Startup(*paths, threads=threads)
-        await startup.recovery.load(lambda tp: CONFIG)
+        await startup.recovery.load(lambda tp: CONFIG, run_inline)
         assert snapshot_state(startup.logs) == expected
         assert startup.logs.stats.scanned_bytes == scanned == 210 * len(batch())
         assert [len(loader.worker_progress) for loader in startup.recovery.loaders] == [threads] * 3
@@ -106,7 +107,7 @@ async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCapt
         return CONFIG
 
     with caplog.at_level("INFO"):
-        await startup.recovery.load(record_progress)
+        await startup.recovery.load(record_progress, run_inline)
     size = len(batch())
     prefix = (
         f"dir={tmp_path} remaining_logs={{}} total_logs=3 scanned_bytes={{}} total_bytes={6 * size} "
@@ -136,7 +137,7 @@ async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
 ) -> None:
     create_logs_and_crash(tmp_path, count=closing)
     startup = Startup(tmp_path, threads=1)
-    await startup.recovery.load(lambda tp: CONFIG)
+    await startup.recovery.load(lambda tp: CONFIG, run_inline)
     logs = list(startup.logs.logs.values())
     barrier = threading.Barrier(closing)
     close = PartitionLog.close
@@ -151,6 +152,6 @@ async def test_close_runs_in_parallel_and_writes_clean_shutdown_file(
     assert all(log.is_closed for log in logs)
     assert startup.logs.dirs[0].is_online
     restarted = Startup(tmp_path)
-    await restarted.recovery.load(lambda tp: CONFIG)
+    await restarted.recovery.load(lambda tp: CONFIG, run_inline)
     assert restarted.recovery.loaders[0].had_clean_shutdown
     restarted.logs.close(clean=False)
