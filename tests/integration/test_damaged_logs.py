@@ -7,7 +7,6 @@ from contextlib import closing
 
 import pytest
 
-from odradek.protocol.messages.elect_leaders import ElectLeadersRequest
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
@@ -245,7 +244,7 @@ def test_partition_that_is_emptied_before_its_first_checkpoint_stays_offline_unt
     with start(broker) as client:
         assert "t-0" in broker.http_get("/healthz")
         for election_type, error_code in enumerate((PREFERRED_LEADER_NOT_AVAILABLE, ELIGIBLE_LEADERS_NOT_AVAILABLE)):
-            response = client.call(ElectLeadersRequest(election_type=election_type, topic_partitions=None), 2)
+            response = client.request("ElectLeaders", 2, election_type=election_type, topic_partitions=None)
             (topic,) = response.replica_election_results
             assert [result.error_code for result in topic.partition_result] == [error_code]
     broker.stop()

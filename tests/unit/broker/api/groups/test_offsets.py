@@ -339,3 +339,12 @@ async def test_without_an_offsets_topic_a_commit_creates_it_and_a_fetch_finds_no
     assert await harness.commit("g", 5) == [E.NONE]
     assert harness.created == ["__consumer_offsets"]
     assert await harness.committed("g") == {("t", 0): 5}
+
+
+@pytest.mark.parametrize("topics", [None, []])
+async def test_only_a_fetch_of_all_topics_is_a_listing(topics: Any) -> None:
+    is_listing = GroupRig().routes[OffsetFetchRequest.API_KEY].is_listing
+    assert callable(is_listing)
+    assert is_listing(OffsetFetchRequest(topics=topics)) == (topics is None)
+    groups = [OffsetFetchRequestGroup(topics=[]), OffsetFetchRequestGroup(topics=topics)]
+    assert is_listing(OffsetFetchRequest(groups=groups)) == (topics is None)
