@@ -17,6 +17,7 @@ from tests.support.broker import BrokerProcess, broker_class, is_reference_run
 from tests.support.client_host import ClientHost
 from tests.support.consumers import LATEST, ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
 from tests.support.delivery_checks import (
+    UNCERTAINTY_MS,
     ExpectedDeliveries,
     check_never_early,
     check_once_in_order,
@@ -46,7 +47,9 @@ SHARED_PARTITION = len(CLIENTS)
 """The partition shared by all producers. Each also writes to the partition given by its index in CLIENTS."""
 ASSIGNMENT_TIMEOUT_S = 60
 DELIVERY_TIMEOUT_S = 30
-LIST_OFFSETS_MARGIN_MS = 500
+STEADY_TOPIC = "steady"
+"""Has a record due every STEADY_STEP_MS, so that one is pending whenever a consumer looks up the latest offset."""
+STEADY_STEP_MS, STEADY_RECORDS = 250, 720
 # Extra wait after the last record, to detect duplicates.
 GRACE_S = 0.3
 
@@ -56,7 +59,8 @@ COMMITTED_OFFSET = DUE_RECORDS_PER_PRODUCER + PENDING_RECORDS_PER_PRODUCER // 2
 # (client, mode) pairs for the non-transactional topic. Late consumers join before the scheduled records are due.
 GROUPS = [*((client, "classic") for client in CONSUMERS), ("java", "consumer"), ("librdkafka", "consumer")]
 FROM_START = [(client, mode) for client in CONSUMERS for mode in ("assigned", "read_committed")]
-LATE_CONSUMERS = [(client, mode) for client in CONSUMERS for mode in ("seek to end", "reset to latest", "by time")]
+BY_TIME = [(client, "by time") for client in CONSUMERS]
+FROM_LATEST = [(client, mode) for client in CONSUMERS for mode in ("seek to end", "reset to latest")]
 COMMITTED_AHEAD_CONSUMERS = [(client, "committed ahead") for client in CONSUMERS]
 """Consumers whose group has committed a pending offset and must skip the records before it."""
 TRANSACTIONAL = [(client, mode) for client in CONSUMERS for mode in ("committed", "uncommitted")]
@@ -72,7 +76,8 @@ class Scenario:
         self.partitions = SHARED_PARTITION + 1
         self.consumers: dict[tuple[str, str], list[RecordingConsumer]] = {}
         self.first_due_ms = 0
-        self.joined_before_due = False
+        self.steady_due_ms: dict[tuple[int, int], int] = {}
+        self.steady_start_offset = 0  # the latest offset before the FROM_LATEST consumers started
         self.logs: dict[str, ExpectedDeliveries] = {}
 
     def run(self) -> None:
@@ -95,6 +100,7 @@ class Scenario:
             name: factory(self._broker.bootstrap, f"id-{name}") for name, factory in self._producer_factories.items()
         }
         self._start_consumers()
+        self._start_consumers_from_latest(client)
         past_ms = int(now_ms()) - 1_000
         for _ in range(DUE_RECORDS_PER_PRODUCER):
             self._send_round(producers, past_ms)
@@ -112,8 +118,6 @@ class Scenario:
         self._commit_ahead(client)
         self._start_late_consumers()
         eventually(self._are_ready, timeout_s=ASSIGNMENT_TIMEOUT_S, what="all late consumers have their partitions")
-        # Some clients report their assignment before they have fetched the end offsets.
-        self.joined_before_due = now_ms() + LIST_OFFSETS_MARGIN_MS < self.first_due_ms
         self._send_transactions(transactional_producers)
         self._wait_for_delivery(client)
         for producer in (*producers.values(), *transactional_producers.values()):
@@ -138,6 +142,18 @@ class Scenario:
                 client, mode, ConsumerSpec(TRANSACTIONAL_TOPIC, self.partitions, read_committed=is_committed)
             )
         eventually(self._are_ready, timeout_s=ASSIGNMENT_TIMEOUT_S, what="all consumers have their partitions")
+
+    def _start_consumers_from_latest(self, client: RawClient) -> None:
+        client.create_topic(STEADY_TOPIC, 1, delivery_mode="scheduled")
+        first_ms = int(now_ms()) - 1_000
+        for offset in range(STEADY_RECORDS):
+            timestamp_ms = first_ms + offset * STEADY_STEP_MS
+            client.append(STEADY_TOPIC, batches.from_values(str(offset), timestamp=timestamp_ms))
+            self.steady_due_ms[0, offset] = timestamp_ms + UNCERTAINTY_MS
+        self.steady_start_offset = client.end_offset(STEADY_TOPIC)
+        for name, mode in FROM_LATEST:
+            group = f"{name}-latest" if mode == "reset to latest" else ""
+            self._start_consumer(name, mode, ConsumerSpec(STEADY_TOPIC, 1, start=LATEST, group=group))
 
     def _are_ready(self) -> bool:
         all_consumers = {key: consumer for key, items in self.consumers.items() for consumer in items}
@@ -166,17 +182,8 @@ class Scenario:
 
     def _start_late_consumers(self) -> None:
         middle_ms = self.first_due_ms + PENDING_RECORDS_PER_PRODUCER // 2 * STEP_MS
-        for client, mode in LATE_CONSUMERS:
-            self._start_consumer(
-                client,
-                mode,
-                ConsumerSpec(
-                    NON_TRANSACTIONAL_TOPIC,
-                    self.partitions,
-                    start=middle_ms if mode == "by time" else LATEST,
-                    group=f"{client}-latest" if mode == "reset to latest" else "",
-                ),
-            )
+        for client, mode in BY_TIME:
+            self._start_consumer(client, mode, ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, start=middle_ms))
         for client, mode in COMMITTED_AHEAD_CONSUMERS:
             self._start_consumer(
                 client, mode, ConsumerSpec(NON_TRANSACTIONAL_TOPIC, self.partitions, group=f"{client}-ahead")
@@ -220,10 +227,11 @@ class Scenario:
             self.logs[topic] = ExpectedDeliveries(client, topic, self.partitions)
 
         def all_records_are_received() -> bool:
+            counts = {key: 2 if key in FROM_LATEST else len(self.expected(key)) for key in self.consumers}
             incomplete = {
-                key: (seen, len(self.expected(key)))
-                for key in self.consumers
-                if (seen := len(merge_received(self.consumers[key]))) < len(self.expected(key))
+                key: (seen, count)
+                for key, count in counts.items()
+                if (seen := len(merge_received(self.consumers[key]))) < count
             }
             assert not incomplete, incomplete
             return True
@@ -255,19 +263,7 @@ class Scenario:
             return {(p, o): value for (p, o), value in log.values.items() if o >= first[p]}
         if mode == "committed ahead":
             return {(p, o): value for (p, o), value in log.values.items() if o >= COMMITTED_OFFSET}
-        if mode in ("seek to end", "reset to latest"):
-            return self._expected_from_latest(key)
         return log.values
-
-    def _expected_from_latest(self, key: tuple[str, str]) -> dict[tuple[int, int], str]:
-        """Return all pending records or, if the consumer joined too late, those from the first it received."""
-        log = self.log(key)
-        if self.joined_before_due:
-            return {
-                position: value for position, value in log.values.items() if log.due_ms[position] >= self.first_due_ms
-            }
-        first_offsets = {record.partition: record.offset for record in reversed(merge_received(self.consumers[key]))}
-        return {(p, o): value for (p, o), value in log.values.items() if o >= first_offsets.get(p, 0)}
 
 
 @pytest.fixture(scope="module")
@@ -292,7 +288,7 @@ def for_each_consumer(*lists: list[tuple[str, str]]) -> pytest.MarkDecorator:
     )
 
 
-@for_each_consumer(GROUPS, FROM_START, LATE_CONSUMERS, COMMITTED_AHEAD_CONSUMERS, TRANSACTIONAL)
+@for_each_consumer(GROUPS, FROM_START, BY_TIME, COMMITTED_AHEAD_CONSUMERS, TRANSACTIONAL)
 def test_records_are_delivered_once_in_order_and_never_early(scenario: Scenario, key: tuple[str, str]) -> None:
     seen = merge_received(scenario.consumers[key])
     log = scenario.log(key)
@@ -300,3 +296,14 @@ def test_records_are_delivered_once_in_order_and_never_early(scenario: Scenario,
     print(f"{' '.join(key)}: late by {format_lateness(lateness_ms(seen, due_ms, from_ms=scenario.first_due_ms))}")
     check_never_early(seen, due_ms)
     check_once_in_order(seen, scenario.expected(key))
+
+
+@for_each_consumer(FROM_LATEST)
+def test_consumer_from_latest_skips_due_records_and_receives_pending_ones(
+    scenario: Scenario, key: tuple[str, str]
+) -> None:
+    seen = merge_received(scenario.consumers[key])
+    assert len(seen) >= 2
+    assert seen[0].offset >= scenario.steady_start_offset > 0
+    check_never_early(seen, scenario.steady_due_ms)
+    check_once_in_order(seen, {(0, offset): str(offset) for offset in range(seen[0].offset, seen[-1].offset + 1)})
