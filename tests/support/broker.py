@@ -42,6 +42,7 @@ class BrokerProcess:
 
     start_timeout_s = 30.0
     stop_timeout_s = 30.0
+    log_name = "broker.log"
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class BrokerProcess:
         self.http_port = free_port()
         self.data_directory = directory / "data"
         self.properties_path = directory / "server.properties"
-        self.log_path = directory / "broker.log"
+        self.log_path = directory / self.log_name
         self.arguments = arguments
         self.environment = dict(environment or {})
         # Tests may change these while the broker is stopped.
@@ -229,6 +230,7 @@ class KafkaProcess(BrokerProcess):
 
     start_timeout_s = 90.0
     stop_timeout_s = 60.0
+    log_name = "kafka.log"  # an Odradek broker in the same directory must not report Kafka's errors as its own
     options = ("-Xms256m", "-Xmx512m", *java.QUICK_OPTIONS)
     # The metadata.version for new directories; this is Kafka's default.
     release_version = "4.3-IV0"
