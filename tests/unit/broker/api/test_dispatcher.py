@@ -458,11 +458,14 @@ async def test_listings_hold_a_slot_until_their_response_is_encoded() -> None:
 @pytest.mark.parametrize("is_listing", [True, False])
 async def test_route_can_decide_per_request_whether_it_needs_a_listing_slot(*, is_listing: bool) -> None:
     harness = DispatcherHarness(is_listing=lambda request: is_listing)
-    gate = harness.gate = asyncio.get_running_loop().create_future()
-    requests = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(MAX_LARGE_REQUESTS + 1)]
+    gates, handlers = [asyncio.get_running_loop().create_future() for _ in range(MAX_LARGE_REQUESTS + 1)], []
+    for gate in gates:
+        harness.gate = gate
+        handlers.append(run_on_new_connection(harness, LIST_GROUPS_V0).handler)
     assert len(harness.requests) == MAX_LARGE_REQUESTS + (not is_listing)
-    gate.set_result(None)
-    await asyncio.gather(*(pending.handler for pending in requests))
+    for gate in gates:
+        gate.set_result(None)
+    await asyncio.gather(*handlers)
 
 
 async def test_failed_and_cancelled_listings_free_their_slots() -> None:
