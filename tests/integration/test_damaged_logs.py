@@ -7,6 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from odradek.storage.checkpoints.flush_state import read_flushed_offset
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.names import FIRST_FLUSHES_FILE
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
@@ -222,6 +225,7 @@ def test_kafka_ignores_the_quarantine(broker, tmp_path):
     broker.stop()
     files = set(broker.data_directory.glob("*/quarantine/*"))
     assert len(files) == 3  # two tails and a damage marker
+    (broker.data_directory / FIRST_FLUSHES_FILE).write_text("\nt 0 3\n")  # as after a crash
     with closing(KafkaProcess(tmp_path)) as kafka:
         kafka.start()
         with RawClient((kafka.host, kafka.port)) as client:
@@ -244,10 +248,28 @@ def test_partition_that_is_emptied_before_its_first_checkpoint_stays_offline_unt
     with start(broker) as client:
         assert "t-0" in broker.http_get("/healthz")
         for election_type, error_code in enumerate((PREFERRED_LEADER_NOT_AVAILABLE, ELIGIBLE_LEADERS_NOT_AVAILABLE)):
-            response = client.request("ElectLeaders", 2, election_type=election_type, topic_partitions=None)
+            response = client.request(
+                "elect_leaders", 2, election_type=election_type, topic_partitions=None, timeout_ms=15_000
+            )
             (topic,) = response.replica_election_results
             assert [result.error_code for result in topic.partition_result] == [error_code]
     broker.stop()
     assert cli.run_unchecked("repair", "--execute", str(broker.data_directory)).code == 0
     with start(broker, "t") as client:
         assert client.append("t", batches.from_values("c")) == 2
+
+
+def test_abort_markers_are_flushed_before_the_next_transaction_starts(broker):
+    broker.properties["log.flush.offset.checkpoint.interval.ms"] = "3600000"
+    with start(broker) as client:
+        client.create_topic("t")
+        producer = RawProducer(client, "p").init()
+        producer.add_partitions("t", 0)
+        producer.send("t", "aborted")
+        producer.add_group("g")
+        assert producer.commit_offsets("g", [("t", 0, 9)]) == [0]
+        assert producer.finish(commit=False) == 0
+        producer.add_partitions("t", 0)
+        producer.send("t", "next")
+        for topic in ("t", OFFSETS):
+            assert read_flushed_offset(PosixFileSystem(), str(partition_dir(broker, topic))).offset == 2
