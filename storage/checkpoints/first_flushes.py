@@ -11,8 +11,7 @@ from __future__ import annotations
 import os.path
 import re
 from collections.abc import Callable, Mapping
-from contextlib import closing
-from threading import Lock
+from contextlib import AbstractContextManager, closing
 
 from odradek.storage.checkpoints.checkpoint_file import replace_file
 from odradek.storage.env.fs import FileSystem
@@ -34,12 +33,13 @@ class FirstFlushJournal:
     Args:
         fs: File system.
         log_dir: Path of the log directory.
+        lock: Held while the file is written.
     """
 
-    def __init__(self, fs: FileSystem, log_dir: str) -> None:
+    def __init__(self, fs: FileSystem, log_dir: str, lock: AbstractContextManager[object]) -> None:
         self._fs = fs
         self._path = os.path.join(log_dir, FIRST_FLUSHES_FILE)
-        self._lock = Lock()
+        self._lock = lock
         self.offsets: dict[TopicPartition, int] = {}  # the end offset of each first flush
         self.checkpoints: tuple[Mapping[TopicPartition, int], ...] = ({},)  # the written ones that recovery needs
 

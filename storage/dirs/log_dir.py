@@ -105,7 +105,7 @@ class LogDir:
         self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
-        self.first_flushes = FirstFlushJournal(fs, path)
+        self.first_flushes = FirstFlushJournal(fs, path, RLock())
         self.unreadable_checkpoints: set[str] = set()  # file names
         self._stored_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # as read at startup or written since
         self._checkpoint_lock = RLock()
