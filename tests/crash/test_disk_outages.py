@@ -5,7 +5,6 @@ The faults are injected into system calls. `disk_faults/` has the same faults on
 
 from __future__ import annotations
 
-import shutil
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -387,13 +386,10 @@ def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
 
 def test_health_probe_responds_while_a_disk_hangs_after_recovery(harness: DiskFaultHarness) -> None:
     harness.start_filled(count=2)
-    harness.client.create_topic("empty", 2)
     harness.client.close()
     harness.broker.stop()
-    (directory,) = harness.bad.glob("empty-?")
-    shutil.rmtree(directory)
-    harness.disk.freeze_at(directory.name)  # when the missing log is created
-    harness.expected_errors += [f"partition offline partition={directory.name}"]
+    next(harness.bad.glob("*/partition.metadata")).unlink()
+    harness.disk.freeze_at("partition.metadata.tmp")  # written when the logs are reconciled with the metadata
     harness.broker.properties |= {STALL_TIMEOUT: "1000", STARTUP_TIMEOUT: "600000"}
     harness.broker.launch()
     eventually(lambda: "log directory stalled" in harness.broker.log_text())
