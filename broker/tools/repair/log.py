@@ -354,10 +354,17 @@ class LogRepair:
         fs.unlink(os.path.join(directory, names.LEADER_EPOCH_CHECKPOINT))
         unmark_damaged(fs, directory, self._marked_segments)
         # 3. Loading rebuilds them.
-        #    It must regard the whole log as flushed, or it would take a gap left by compaction for a crash.
+        #    It must regard the whole log as flushed and compacted, or it would take the remaining gaps for a loss.
         config = LogConfig(flush_messages=1)
         PartitionLog.open(
-            fs, SystemClock(), SystemRng(), directory, self.context.tp, config, high_watermark=self.end_offset
+            fs,
+            SystemClock(),
+            SystemRng(),
+            directory,
+            self.context.tp,
+            config,
+            high_watermark=self.end_offset,
+            cleaner_offset=self.end_offset,
         ).close()
         for entry in fs.list_dir(directory):
             if entry.is_file:
