@@ -210,6 +210,7 @@ class LoadParameters(NamedTuple):
     had_clean_shutdown: bool = False
     is_recovery_point_lost: bool = False
     cleaner_offset: int = 0
+    has_cleaner_checkpoint: bool = False
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -300,7 +301,7 @@ def _may_have_been_compacted(state: LogState, parameters: LoadParameters) -> boo
     """Return False if nothing suggests compaction. A segment that was split after an offset overflow does."""
     base_offsets = state.segments.base_offsets()
     was_split = any(end - start > MAX_RELATIVE_OFFSET for start, end in pairwise(base_offsets))
-    return parameters.cleaner_offset > 0 or was_split or not base_offsets
+    return parameters.has_cleaner_checkpoint or was_split or not base_offsets
 
 
 def _collect_evidence(

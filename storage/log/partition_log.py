@@ -104,7 +104,7 @@ class PartitionLog:
         recovery_point: int | None = 0,
         log_start_offset: int = 0,
         high_watermark: int = 0,
-        cleaner_offset: int = 0,
+        cleaner_offset: int | None = None,
         clean: bool = False,
         producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
@@ -127,7 +127,7 @@ class PartitionLog:
                 None if the checkpoint is corrupt.
             log_start_offset: Checkpointed log start offset.
             high_watermark: Checkpointed high watermark.
-            cleaner_offset: Checkpointed first dirty offset.
+            cleaner_offset: Checkpointed first dirty offset, or None if the log has no cleaner checkpoint.
             clean: Whether the last shutdown was clean, so that recovery can be skipped.
             producer_id_expiration_ms: Idle time after which a producer's state is removed.
             stats: The broker's storage counters, or None to give the log its own.
@@ -160,7 +160,13 @@ class PartitionLog:
         )
         producers.limit = state.stats.producer_ids
         parameters = LoadParameters(
-            recovery_point or 0, log_start_offset, high_watermark, clean, recovery_point is None, cleaner_offset
+            recovery_point or 0,
+            log_start_offset,
+            high_watermark,
+            clean,
+            recovery_point is None,
+            cleaner_offset or 0,
+            cleaner_offset is not None,
         )
         local_progress = LoadProgress()
         try:

@@ -52,7 +52,10 @@ def end_transaction(sim: LogSimulation, producer_id: int, *, is_abort: bool) -> 
 
 
 def replicate(sim: LogSimulation) -> None:
-    """Append replicated batches with offset gaps."""
+    """Append replicated batches with offset gaps, as from a log that was compacted."""
+    if sim.manager.cleaner_checkpoint(sim.log.tp) is None:
+        sim.manager.set_cleaner_checkpoint(sim.log.tp, 0)
+    sim.manager.checkpoint_cleaner_offsets()
     batches, offset = [], sim.model.end
     for _ in range(sim.rng.randint(1, 3)):
         offset += sim.rng.choice((0, 0, 3))
