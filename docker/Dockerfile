@@ -49,10 +49,10 @@ LABEL org.opencontainers.image.title="odradek" \
       org.opencontainers.image.description="A Kafka-compatible broker without the JVM" \
       org.opencontainers.image.version="${VERSION}"
 # Same user name and uid as in apache/kafka. Its directories are writable by group 0, for platforms that run containers
-# with an arbitrary uid.
+# with an arbitrary uid. The CA certificates verify JWKS endpoints.
 RUN apt-get update -qq \
-    && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends python3-minimal libpython3-stdlib \
-        >/dev/null \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+        ca-certificates python3-minimal libpython3-stdlib >/dev/null \
     && rm -rf /usr/lib/python3.*/ensurepip /usr/lib/python3.*/pydoc_data \
     && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \

@@ -135,6 +135,14 @@ def test_image_is_precompiled_and_has_no_build_tools(make_container: ContainerFa
     )
 
 
+def test_image_has_the_security_libraries_and_ca_certificates(make_container: ContainerFactory) -> None:
+    code = (
+        "import ssl, odradek.broker.security.oauth, odradek.broker.security.tls_listeners;"
+        "print(ssl.create_default_context().cert_store_stats()['x509_ca'])"
+    )
+    assert int(make_container().run("python", "-c", code)) > 0
+
+
 def test_standard_clients_work_and_data_survives_container(
     make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path
 ) -> None:

@@ -18,6 +18,10 @@ LAZY_MODULES = (
     "odradek.broker.monitoring.status.pages",
     "jinja2",
     "html",
+    # Loaded only with TLS, SASL or an authorizer.
+    "odradek.broker.monitoring.collectors.security",
+    "odradek.broker.monitoring.http.access",
+    "odradek.broker.monitoring.security",
     # Loaded by the first batch or regular expression that needs them.
     "snappy",
     "lz4",
