@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 import re
 from argparse import Namespace
-from hashlib import pbkdf2_hmac
 from typing import Any
 
+from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS
 from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
@@ -32,9 +32,6 @@ from odradek.protocol.messages.alter_user_scram_credentials import (
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
 from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
-SCRAM_MECHANISM_IDS = {"SCRAM-SHA-256": 1, "SCRAM-SHA-512": 2}
-SCRAM_HASH_NAMES = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
-MIN_ITERATIONS = 4096
 SALT_BYTES = 32
 CREDENTIAL_PATTERN = re.compile(r"(?:iterations=(-?[0-9]*),)?password=(.*)")
 
@@ -50,7 +47,7 @@ def describe_credentials(client: ClusterClient, user: str | None) -> list[tuple[
     users = None if user is None else [UserName(name=user)]
     response = client.request_with_retries(DescribeUserScramCredentialsRequest(users=users))
     raise_for_error(response.error_code, response.error_message)
-    mechanism_names = {mechanism_id: name for name, mechanism_id in SCRAM_MECHANISM_IDS.items()}
+    mechanism_names = {mechanism.code: name for name, mechanism in SCRAM_MECHANISMS.items()}
     credentials = []
     for result in response.results:
         if result.error_code != ErrorCode.RESOURCE_NOT_FOUND:
@@ -68,7 +65,9 @@ def alter_credentials(
 ) -> None:
     """Upsert and delete a user's SCRAM credentials. Blocks while hashing passwords."""
     request = AlterUserScramCredentialsRequest(
-        deletions=[ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISM_IDS[name]) for name in keys_to_delete],
+        deletions=[
+            ScramCredentialDeletion(name=user, mechanism=SCRAM_MECHANISMS[name].code) for name in keys_to_delete
+        ],
         upsertions=[_build_upsertion(user, name, text) for name, text in configs_to_set.items()],
     )
     response = client.request_with_retries(
@@ -90,13 +89,12 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
             f"Iterations {iterations} is less than the minimum {MIN_ITERATIONS} required for {mechanism}"
         )
     salt = os.urandom(SALT_BYTES)
-    salted_password = pbkdf2_hmac(SCRAM_HASH_NAMES[mechanism], match[2].encode(), salt, iterations)
     return ScramCredentialUpsertion(
         name=user,
-        mechanism=SCRAM_MECHANISM_IDS[mechanism],
+        mechanism=SCRAM_MECHANISMS[mechanism].code,
         iterations=iterations,
         salt=salt,
-        salted_password=salted_password,
+        salted_password=SCRAM_MECHANISMS[mechanism].salt_password(match[2], salt, iterations),
     )
 
 
@@ -140,10 +138,10 @@ def alter(
     client: ClusterClient, entities: list[ConfigEntity], configs_to_set: dict[str, str], keys_to_delete: list[str]
 ) -> None:
     """Atomically set and delete either quotas or a user's SCRAM credentials."""
-    is_scram = any(key in SCRAM_MECHANISM_IDS for key in (*configs_to_set, *keys_to_delete))
+    is_scram = any(key in SCRAM_MECHANISMS for key in (*configs_to_set, *keys_to_delete))
     _check_keys(entities, configs_to_set, "added")
     _check_keys(entities, keys_to_delete, "deleted")
-    if is_scram and any(key not in SCRAM_MECHANISM_IDS for key in (*configs_to_set, *keys_to_delete)):
+    if is_scram and any(key not in SCRAM_MECHANISMS for key in (*configs_to_set, *keys_to_delete)):
         raise CommandError("Quotas and SCRAM credentials cannot be altered in the same command")
     if is_scram:
         alter_credentials(client, entities[0].name or "", configs_to_set, keys_to_delete)
@@ -176,9 +174,9 @@ def _check_keys(entities: list[ConfigEntity], keys: Any, operation: str) -> None
         unknown_keys = [key for key in keys if key not in IP_QUOTA_KEYS]
         allowed_description, entity_type = "connection quota configs", IPS
     elif types == {USERS}:
-        unknown_keys = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISM_IDS]
+        unknown_keys = [key for key in keys if key not in CLIENT_QUOTA_KEYS and key not in SCRAM_MECHANISMS]
         allowed_description, entity_type = "quota and SCRAM credential configs", USERS
-        if entities[0].name == DEFAULT_ENTITY_NAME and any(key in SCRAM_MECHANISM_IDS for key in keys):
+        if entities[0].name == DEFAULT_ENTITY_NAME and any(key in SCRAM_MECHANISMS for key in keys):
             raise CommandError("--entity-default and --user-defaults cannot be used with SCRAM credentials")
     else:
         unknown_keys = [key for key in keys if key not in CLIENT_QUOTA_KEYS]
