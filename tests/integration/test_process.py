@@ -1,5 +1,6 @@
 """The broker process: startup output, signal handling, exit codes and the clean shutdown marker."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -133,6 +134,19 @@ def test_unknown_keys_are_logged_once(broker_factory: BrokerFactory) -> None:
     broker = broker_factory({"no.such.key": "1", "another.one": "x"})
     for key in ("no.such.key", "another.one"):
         assert broker.log_text().count(key) == 1
+
+
+def test_unsecured_broker_imports_no_security_library(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory(start=False)
+    broker.environment["PYTHONPROFILEIMPORTTIME"] = "1"
+    broker.start()
+    with RawClient((broker.host, broker.port)) as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("a"))
+        assert client.fetch_all("t")
+    assert broker.http_get("/metrics") and broker.http_get("/")
+    packages = set(re.findall(r"^import time:.*\| +(\w+)", broker.log_text(), re.MULTILINE))
+    assert "jinja2" in packages and not packages & {"cryptography", "jwt", "jks", "pyasn1"}
 
 
 def test_config_command_shows_precedence_and_origins(tmp_path: Path) -> None:
