@@ -18,6 +18,7 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
 from odradek.config.views import (
     HTTP_LISTENER_NAME,
+    HTTPS_LISTENER,
     LONG_MAX,
     AlterLogDirsConfig,
     AuthorizerConfig,
@@ -72,10 +73,25 @@ def build_network_config(
     )
 
 
+def list_tls_listeners(resolver: ConfigResolver, config: NetworkConfig) -> list[ListenerConfig]:
+    """Return the listeners that use TLS, including the HTTP server's.
+
+    Args:
+        resolver: Source of the effective values.
+        config: The broker and controller listeners.
+    """
+    listeners = [listener for listener in config.listeners + config.controller_listeners if listener.uses_tls]
+    return [*listeners, HTTPS_LISTENER] if build_http_security_config(resolver).is_ssl_enabled else listeners
+
+
 def build_tls_config(resolver: ConfigResolver, listener: ListenerConfig) -> dict[str, Any]:
     """Return a listener's ssl.* values by key, without the listener prefix.
 
     On a SASL_SSL listener and the HTTP server, ssl.client.auth counts only if it has the prefix (KIP-684).
+
+    Args:
+        resolver: Source of the effective values.
+        listener: A listener that uses TLS.
     """
     config = {key: resolver.get_for_listener(key, listener.name) for key in BROKER_KEYS if key.startswith("ssl.")}
     if listener.protocol != "SSL" and not resolver.is_set(f"{LISTENER_PREFIX}{listener.name.lower()}.ssl.client.auth"):

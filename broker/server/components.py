@@ -55,14 +55,14 @@ from odradek.config.builders import (
     build_authorizer_config,
     build_broker_config,
     build_cleaner_config,
-    build_http_security_config,
     build_log_manager_config,
     build_network_config,
     build_quota_config,
     build_resource_limits,
+    list_tls_listeners,
 )
 from odradek.config.resolver import ConfigResolver
-from odradek.config.views import HTTPS_LISTENER, NetworkConfig, build_log_config
+from odradek.config.views import NetworkConfig, build_log_config
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.log_dir import LogDir
@@ -370,9 +370,7 @@ class NetworkComponents:
 
 def _create_tls_acceptor(runtime: RuntimeComponents, config: NetworkConfig) -> TlsAcceptor | None:
     """Return None, without importing the TLS libraries, if no listener uses TLS."""
-    listeners = [listener for listener in config.listeners + config.controller_listeners if listener.uses_tls]
-    if build_http_security_config(runtime.static_resolver).is_ssl_enabled:
-        listeners.append(HTTPS_LISTENER)
+    listeners = list_tls_listeners(runtime.static_resolver, config)
     if not listeners:
         return None
     from odradek.broker.network.tls_transport import TlsAcceptor

@@ -62,6 +62,23 @@ def test_invalid_value_prints_one_line_and_exits_1(started_configs, capsys):
     assert started_configs == []
 
 
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        (["listeners=SASL_PLAINTEXT://:9092"], "sasl.enabled.mechanisms"),
+        (["listeners=SASL_PLAINTEXT://:9092", "sasl.enabled.mechanisms=PLAIN"], "sasl.jaas.config"),
+        (["listeners=SSL://:9092", "ssl.keystore.location=missing.jks"], "ssl.keystore.location"),
+        (["odradek.http.ssl.enable=true"], "ssl.keystore.location"),
+        (["odradek.add.scram=alice"], "odradek.add.scram"),
+    ],
+)
+def test_config_prints_the_values_and_then_rejects_unusable_security_settings(overrides, key, capsys):
+    assert main(["config", *(f"--override={override}" for override in overrides)]) == 1
+    captured = capsys.readouterr()
+    [error] = captured.err.splitlines()
+    assert key in error and overrides[0].partition("=")[0] in captured.out
+
+
 def test_unknown_keys_warn_and_serve(started_configs, capsys):
     assert main(["serve", "--override", "a.b=1", "--override", "c.d=2"]) == 7
     warnings = capsys.readouterr().err.splitlines()
