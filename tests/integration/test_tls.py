@@ -15,7 +15,7 @@ from odradek.testing.certificates import CertificateAuthority, Identity
 from tests.support import batches, sasl
 from tests.support.broker import BrokerProcess, BrokerStartupError, is_reference_run
 from tests.support.ports import free_port
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.raw_client import ConnectionClosed, RawClient, connections, eventually
 from tests.support.tls import connect_tls, store_properties
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's own settings and audit log")
@@ -24,6 +24,7 @@ CA = CertificateAuthority()
 ALICE = CA.issue_client("CN=Alice,OU=users")
 NOW = datetime.now(UTC)
 BROKER_RESOURCE, INVALID_REQUEST, TOPIC_AUTHORIZATION_FAILED = 4, 42, 29
+PARTIAL_HELLO = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
 REJECTED = (ssl.SSLError, ConnectionClosed, ConnectionError)
 
 
@@ -196,33 +197,44 @@ def test_sasl_ssl_needs_a_login_and_only_a_prefixed_setting_asks_for_a_certifica
     assert broker.stop() == 0 and not broker.logged_errors()
 
 
-def test_stalled_handshakes_do_not_block_others_and_are_closed(start) -> None:
-    broker = start({"odradek.authentication.timeout.ms": "3000"})
+def test_stalled_handshakes_block_neither_other_clients_nor_shutdown(start) -> None:
+    broker = start({"odradek.authentication.timeout.ms": "3600000"})
     address = (broker.host, broker.ports["REQUIRED"])
-
-    def count_sockets() -> int:
-        with os.scandir(f"/proc/{broker.pid}/fd") as entries, suppress(FileNotFoundError):
-            return sum(os.readlink(entry.path).startswith("socket:") for entry in entries)
-        return 1_000
-
-    with ExitStack() as stack:
-        established = stack.enter_context(broker.connect())
-        established.versions()
-        initial_count = count_sockets()
-        stalled = [stack.enter_context(RawClient(address)) for _ in range(111)]
+    with connections(address, 110) as stalled:
         for client in stalled[:10]:
-            client.socket.sendall(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
-        stalled[10].send("api_versions", 0)
+            client.socket.sendall(PARTIAL_HELLO)
         for _ in range(20):
             socket.create_connection(address).close()
             assert broker.accepts(ALICE)
+        assert broker.stop() == 0
+    assert "login failed" not in broker.log_text() and not broker.logged_errors()
+
+
+def test_stalled_handshakes_are_closed_and_audited(start) -> None:
+    broker = start({"odradek.authentication.timeout.ms": "2000"})
+    address = (broker.host, broker.ports["REQUIRED"])
+
+    def count_sockets() -> int:
+        with os.scandir(f"/proc/{broker.pid}/fd") as entries:
+            return sum(os.readlink(entry.path).startswith("socket:") for entry in entries)
+
+    def connect() -> RawClient:
+        client = stack.enter_context(broker.connect())
+        client.versions()
+        return client
+
+    with ExitStack() as stack:
+        established = eventually(connect)  # on a busy machine, a handshake can miss the deadline
+        initial_count, initial_failures = eventually(count_sockets), broker.log_text().count("login failed")
+        stalled = []
+        for data in (b"", PARTIAL_HELLO, established.frame("api_versions", 0)[1]):
+            stalled.append(stack.enter_context(RawClient(address)))
+            stalled[-1].socket.sendall(data)
         for client in stalled:
             client.expect_close()
         eventually(lambda: count_sockets() <= initial_count)
+        assert broker.log_text().count("login failed") == initial_failures + 2, "a silent client is not audited"
         assert established.request("api_versions", 0).error_code == 0
-        assert broker.log_text().count("login failed") == 11
-        stack.enter_context(RawClient(address)).socket.sendall(b"\x16")
-        assert broker.stop() == 0
     assert not broker.logged_errors()
 
 
