@@ -6,14 +6,11 @@ import hashlib
 import json
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
 from prometheus_client.parser import text_string_to_metric_families
 
 from odradek.broker.security.acl import (
@@ -30,14 +27,16 @@ from tests.support import grafana
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.http_client import HttpResult, basic, http_get
 from tests.support.ports import free_port
-from tests.support.raw_client import RawClient
+from tests.support.raw_client import RawClient, eventually
 from tests.support.sasl import plain_jaas_config
+from tests.support.tokens import TokenIssuer
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")
 
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 PASSWORDS = {"admin": "admin-secret", "ann": "ann-secret", "prometheus": "prometheus-secret"}
 ADMIN, ANN, PROMETHEUS = (basic(*credentials) for credentials in PASSWORDS.items())
+ISSUER = TokenIssuer()
 PAGES = ("/", "/status.json", "/topics", "/topics/t", "/groups", "/groups/g", "/live.js", "/metrics")
 
 
@@ -76,15 +75,8 @@ class HttpsBroker(BrokerProcess):
 
 
 @pytest.fixture(scope="module")
-def signing_key() -> ec.EllipticCurvePrivateKey:
-    return ec.generate_private_key(ec.SECP256R1())
-
-
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory, signing_key: ec.EllipticCurvePrivateKey) -> Iterator[HttpsBroker]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpsBroker]:
     directory = tmp_path_factory.mktemp("https")
-    jwk = jwt.algorithms.ECAlgorithm.to_jwk(signing_key.public_key(), as_dict=True)
-    (directory / "jwks.json").write_text(json.dumps({"keys": [{**jwk, "kid": "k"}]}))
     broker = HttpsBroker(
         directory,
         {
@@ -92,10 +84,8 @@ def secured(tmp_path_factory: pytest.TempPathFactory, signing_key: ec.EllipticCu
             "super.users": "User:admin;User:ANONYMOUS",
             "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,OAUTHBEARER",
             "listener.name.sasl_plaintext.plain.sasl.jaas.config": plain_jaas_config(PASSWORDS),
-            "sasl.oauthbearer.jwks.endpoint.url": (directory / "jwks.json").as_uri(),
+            **ISSUER.publish(directory / "jwks.json"),
             "sasl.oauthbearer.jwks.endpoint.refresh.ms": "200",
-            "sasl.oauthbearer.expected.issuer": "issuer",
-            "sasl.oauthbearer.expected.audience": "kafka",
             "listener.name.http.ssl.client.auth": "requested",
             "odradek.ssl.reload.interval.ms": "100",
             "ssl.principal.mapping.rules": "RULE:^CN=([a-z]+)$/$1/",
@@ -154,14 +144,9 @@ def test_changed_and_deleted_scram_passwords_stop_working(secured: HttpsBroker, 
         assert [secured.get_principal(basic("sam", each)) for each in ("one", "two")] == expected
 
 
-def test_bearer_tokens_are_validated(secured: HttpsBroker, signing_key: ec.EllipticCurvePrivateKey) -> None:
-    claims = {"sub": "tom", "iss": "issuer", "aud": "kafka", "iat": int(time.time()), "exp": int(time.time()) + 3600}
-    for changes, key, expected in (
-        ({}, signing_key, "User:tom"),
-        ({"exp": 1}, signing_key, 401),
-        ({}, ec.generate_private_key(ec.SECP256R1()), 401),
-    ):
-        assert secured.get_principal(f"Bearer {jwt.encode(claims | changes, key, 'ES256', {'kid': 'k'})}") == expected
+def test_bearer_tokens_are_validated(secured: HttpsBroker) -> None:
+    tokens = ISSUER.sign("tom"), ISSUER.sign("tom", exp=1), TokenIssuer().sign("tom")
+    assert [secured.get_principal(f"Bearer {token}") for token in tokens] == ["User:tom", 401, 401]
     assert [secured.get_principal(f"Bearer {token}") for token in ("", "é.é.é", "a.b")] == [401, 401, 401]
 
 
@@ -211,21 +196,16 @@ def test_certificate_is_rotated_without_restart(secured: HttpsBroker) -> None:
     expiry = datetime.now(UTC).replace(microsecond=0) + timedelta(days=3)
     identity = secured.authority.issue_server(not_after=expiry)
     identity.write_keystore(secured.keystore)
-    deadline = time.monotonic() + 60
-    while ssl.get_server_certificate((secured.host, secured.http_port)) != identity.certificate_pem:
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    eventually(lambda: ssl.get_server_certificate((secured.host, secured.http_port)) == identity.certificate_pem)
     name = "odradek_security_certificate_expiry_timestamp_seconds"
     assert secured.read_metric(name, listener="HTTP") == expiry.timestamp()
 
 
 def test_failed_jwks_refreshes_are_counted(secured: HttpsBroker) -> None:
-    name, deadline = "odradek_security_jwks_refresh_failures_total", time.monotonic() + 60
+    name = "odradek_security_jwks_refresh_failures_total"
     assert secured.read_metric(name, listener="SASL_PLAINTEXT") == 0
     (secured.directory / "jwks.json").unlink()
-    while not secured.read_metric(name, listener="SASL_PLAINTEXT"):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    eventually(lambda: secured.read_metric(name, listener="SASL_PLAINTEXT"))
 
 
 @pytest.mark.parametrize(

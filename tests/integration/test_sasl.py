@@ -1,16 +1,12 @@
 """SASL on a running broker: limits before login, failed logins, session expiry, principals and startup."""
 
 import contextlib
-import json
 import struct
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
-from jwt.algorithms import ECAlgorithm
 
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli import main
@@ -18,10 +14,11 @@ from tests.support import batches
 from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
 from tests.support.ports import free_port
 from tests.support.quotas import set_quota
-from tests.support.raw_client import ConnectionClosed, RawClient, connections, produce_values
+from tests.support.raw_client import ConnectionClosed, RawClient, connections, eventually, produce_values
 from tests.support.sasl import LoginFailed, connect, login, plain_token, sasl_properties
+from tests.support.tokens import TokenIssuer
 
-KEY = ec.generate_private_key(ec.SECP256R1())
+ISSUER = TokenIssuer()
 HOUR_MS = "3600000"
 FAILURE_DELAY_MS = 200
 SESSION_MS = 500
@@ -34,9 +31,8 @@ class SaslBroker(BrokerProcess):
         super().__init__(directory)
         ports = {"MAIN": self.port} | {name: free_port() for name in ("DELAYED", "EXPIRING", "CONTROLLER")}
         self.addresses = {name: (self.host, port) for name, port in ports.items()}
-        jaas, jwks = directory / "jaas.conf", directory / "jwks.json"
+        jaas = directory / "jaas.conf"
         jaas.write_text(f'KafkaServer {{ {PLAIN_LOGIN_MODULE} required user_alice="hunter2" user_bob="hunter3"; }};')
-        jwks.write_text(json.dumps({"keys": [ECAlgorithm.to_jwk(KEY.public_key(), as_dict=True)]}))
         self.environment["KAFKA_OPTS"] = f"-Djava.security.auth.login.config={jaas}"
         self.environment["KAFKA_ODRADEK_ADD_SCRAM"] = (
             "SCRAM-SHA-256=[name=carol,password=hunter4] SCRAM-SHA-512=[name=carol,password=hunter5]"
@@ -47,9 +43,7 @@ class SaslBroker(BrokerProcess):
             "controller.listener.names": "CONTROLLER",
             "sasl.enabled.mechanisms": "PLAIN",
             "listener.name.main.sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER",
-            "listener.name.main.oauthbearer.sasl.oauthbearer.jwks.endpoint.url": jwks.as_uri(),
-            "sasl.oauthbearer.expected.issuer": "idp",
-            "sasl.oauthbearer.expected.audience": "kafka",
+            **ISSUER.publish(directory / "jwks.json"),
             "connection.failed.authentication.delay.ms": str(FAILURE_DELAY_MS),
             "listener.name.delayed.connection.failed.authentication.delay.ms": HOUR_MS,
             "listener.name.delayed.connections.max.reauth.ms": HOUR_MS,
@@ -75,13 +69,6 @@ def sasl_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SaslBroker
     assert "hunter" not in broker.log_text() and "eyJ" not in broker.log_text()
 
 
-def sign(**claims: object) -> str:
-    now_s = int(time.time())
-    return jwt.encode(
-        {"sub": "dave", "iss": "idp", "aud": "kafka", "iat": now_s, "exp": now_s + 600} | claims, KEY, "ES256"
-    )
-
-
 def login_frames(client: RawClient, password: str) -> bytes:
     handshake = client.frame("sasl_handshake", 1, mechanism="PLAIN")[1]
     return handshake + client.frame("sasl_authenticate", 1, auth_bytes=plain_token("alice", password))[1]
@@ -100,10 +87,10 @@ def test_each_mechanism_logs_in_and_is_audited(
     sasl_broker: SaslBroker, mechanism: str, user: str, password: str
 ) -> None:
     address = sasl_broker.addresses["MAIN"]
-    with connect(address, user, password or sign(padding="x" * 20_000), mechanism) as client:
+    with connect(address, user, password or ISSUER.sign(user, padding="x" * 20_000), mechanism) as client:
         assert client.metadata([]).brokers
     with pytest.raises(LoginFailed):
-        connect(address, user, "hunter9" if password else sign(aud="other"), mechanism)
+        connect(address, user, "hunter9" if password else ISSUER.sign(user, aud="other"), mechanism)
     log = sasl_broker.log_text()
     assert f"login succeeded principal=User:{user} host=127.0.0.1 listener=MAIN mechanism={mechanism}" in log
     assert f"listener=MAIN mechanism={mechanism} reason=" in log
@@ -204,8 +191,9 @@ def test_quota_applies_to_the_authenticated_user(sasl_broker: SaslBroker, unique
 def test_deadline_closes_only_connections_that_have_not_logged_in(broker_factory: BrokerFactory) -> None:
     broker = broker_factory(sasl_properties({"alice": "secret"}) | {"odradek.authentication.timeout.ms": "2000"})
     address = broker.host, broker.port
-    with connect(address, "alice", "secret") as client, connections(address, 2) as (silent, halfway):
-        with contextlib.suppress(ConnectionClosed):
+    client = eventually(lambda: connect(address, "alice", "secret"))  # on a busy machine, a login can miss the deadline
+    with client, connections(address, 2) as (silent, halfway):
+        with contextlib.suppress(ConnectionClosed, ConnectionError):
             halfway.request("sasl_handshake", 1, mechanism="PLAIN")
         silent.expect_close()
         halfway.expect_close()

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import urllib.error
-import urllib.request
 
 import pytest
 
@@ -15,6 +12,7 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.support import cli, sasl
 from tests.support.admin import BROKER, SET, incremental_alter_configs
 from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.http_client import basic, http_get
 from tests.support.ports import free_port
 
 MARK = "Pl4nted"
@@ -76,16 +74,7 @@ def print_config(broker: BrokerProcess, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def get_page(broker: BrokerProcess, path: str, password: str) -> tuple[int, str]:
-    credentials = base64.b64encode(f"admin:{password}".encode()).decode()
-    url = f"http://{broker.host}:{broker.http_port}{path}"
-    try:
-        response = urllib.request.urlopen(
-            urllib.request.Request(url, headers={"Authorization": f"Basic {credentials}"})
-        )
-    except urllib.error.HTTPError as error:
-        response = error
-    with response:
-        return response.status, response.read().decode()
+    return http_get(broker.http_port, path, basic("admin", password))[:2]
 
 
 def test_running_broker_reveals_no_secret(broker_factory: BrokerFactory, monkeypatch: pytest.MonkeyPatch) -> None:

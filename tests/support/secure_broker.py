@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import re
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
-
-import jwt
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from odradek.broker.security.jaas import OAUTHBEARER_LOGIN_MODULE, PLAIN_LOGIN_MODULE, SCRAM_LOGIN_MODULE
 from odradek.testing.certificates import CertificateAuthority
@@ -18,6 +13,7 @@ from odradek.testing.security import write_properties
 from tests.support import cli
 from tests.support.broker import BrokerProcess
 from tests.support.ports import free_port
+from tests.support.tokens import TokenIssuer
 
 SCRAM_MECHANISMS = ("SCRAM-SHA-256", "SCRAM-SHA-512")
 PASSWORD_MECHANISMS = ("PLAIN", *SCRAM_MECHANISMS)
@@ -40,7 +36,6 @@ LISTENERS = {
     "SASL_SSL": "SASL_SSL",
     "REAUTH": "SASL_SSL",
 }
-ISSUER, AUDIENCE = "https://issuer.example", "kafka"
 OAUTH_PACKAGE = "org.apache.kafka.common.security.oauthbearer"
 
 
@@ -91,10 +86,7 @@ class SecureBroker(BrokerProcess):
         self.authority = CertificateAuthority()
         self.ca_file = self.authority.write_certificate(directory / "ca.pem")
         self.ports = {name: self.port if name == "PLAINTEXT" else free_port() for name in LISTENERS}
-        self._signing_key = ec.generate_private_key(ec.SECP256R1())
-        jwk = jwt.algorithms.ECAlgorithm.to_jwk(self._signing_key.public_key(), as_dict=True)
-        jwks_file = directory / "jwks.json"
-        jwks_file.write_text(json.dumps({"keys": [{**jwk, "kid": "key", "alg": "ES256", "use": "sig"}]}))
+        self._issuer = TokenIssuer()
         server = self.authority.issue_server("CN=broker", hosts=[self.host])
         self.properties |= {
             "listeners": ",".join(f"{name}://{self.host}:{port}" for name, port in self.ports.items()),
@@ -107,9 +99,7 @@ class SecureBroker(BrokerProcess):
             "ssl.principal.mapping.rules": "RULE:^CN=(.*)$/$1/",
             "sasl.enabled.mechanisms": ",".join(SASL_MECHANISMS),
             "listener.name.sasl_plaintext.sasl.enabled.mechanisms": "PLAIN",
-            "sasl.oauthbearer.jwks.endpoint.url": jwks_file.as_uri(),
-            "sasl.oauthbearer.expected.issuer": ISSUER,
-            "sasl.oauthbearer.expected.audience": AUDIENCE,
+            **self._issuer.publish(directory / "jwks.json"),
             "listener.name.reauth.connections.max.reauth.ms": str(SESSION_LIFETIME_MS),
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users": "User:admin",
@@ -157,10 +147,7 @@ class SecureBroker(BrokerProcess):
             identity = (self.authority if is_valid else CertificateAuthority()).issue_client(f"CN={user}")
             secret = str(identity.write_keystore(self.directory / f"{identity.certificate.serial_number}.pem"))
         elif mechanism == "OAUTHBEARER":
-            now = int(time.time())
-            claims = {"sub": user, "iss": ISSUER, "aud": AUDIENCE, "iat": now, "exp": now + 3600}
-            key = self._signing_key if is_valid else ec.generate_private_key(ec.SECP256R1())
-            secret = jwt.encode(claims, key, "ES256", {"kid": "key"})
+            secret = (self._issuer if is_valid else TokenIssuer()).sign(user)
         else:
             secret = PASSWORDS[user] if is_valid else "wrong-secret"
         address = self.address(listener or ("SSL" if mechanism == MUTUAL_TLS else "SASL_SSL"))
