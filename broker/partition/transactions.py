@@ -34,7 +34,15 @@ NO_SEQUENCE = -1
 
 
 async def get_writable_partition(partitions: PartitionManager, tp: TopicPartition) -> Partition:
-    """Return a partition as soon as no log directory move is replacing its log. Raises like `PartitionManager.get`."""
+    """Return a partition as soon as no log directory move is replacing its log.
+
+    Args:
+        partitions: The hosted partitions.
+        tp: The partition to look up.
+
+    Raises:
+        PartitionError: The partition is unknown or offline.
+    """
     partition = partitions.get(*tp)
     while partition.durability.is_replacing_log:
         await partition.durability.wait_for_append_capacity()

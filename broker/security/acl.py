@@ -106,7 +106,6 @@ CLUSTER_ALTER_CONFIGS: Final = Permission(AclOperation.ALTER_CONFIGS, ResourceTy
 CLUSTER_IDEMPOTENT_WRITE: Final = Permission(AclOperation.IDEMPOTENT_WRITE, ResourceType.CLUSTER)
 TRANSACTIONAL_ID_WRITE: Final = Permission(AclOperation.WRITE, ResourceType.TRANSACTIONAL_ID)
 TRANSACTIONAL_ID_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.TRANSACTIONAL_ID)
-TRANSACTIONAL_ID_TWO_PHASE_COMMIT: Final = Permission(AclOperation.TWO_PHASE_COMMIT, ResourceType.TRANSACTIONAL_ID)
 
 SUPPORTED_PERMISSIONS: Final[Mapping[ResourceType, tuple[Permission, ...]]] = {
     ResourceType.TOPIC: (

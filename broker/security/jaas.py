@@ -13,9 +13,17 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from odradek.broker.security.scram import SCRAM_MECHANISMS
+
 PLAIN_LOGIN_MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
 SCRAM_LOGIN_MODULE = "org.apache.kafka.common.security.scram.ScramLoginModule"
 OAUTHBEARER_LOGIN_MODULE = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
+LOGIN_MODULES = {
+    "PLAIN": PLAIN_LOGIN_MODULE,
+    **dict.fromkeys(SCRAM_MECHANISMS, SCRAM_LOGIN_MODULE),
+    "OAUTHBEARER": OAUTHBEARER_LOGIN_MODULE,
+}
+"""The login module of each supported SASL mechanism."""
 
 _CONTROL_FLAGS = ("required", "requisite", "sufficient", "optional")
 _TOKEN = re.compile(

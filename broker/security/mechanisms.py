@@ -25,7 +25,7 @@ class Exchange:
     Attributes:
         user: The name that the client has claimed so far, for the audit log.
         identity: Set once the client has proven its identity.
-        error_message: What the client is told after a failure, if the mechanism has its own message.
+        error_message: The error message for the client, if the mechanism has its own.
         rejection: Why the attempt will fail, if the mechanism reports that to the client in a challenge first.
     """
 

@@ -19,6 +19,7 @@ from odradek.broker.security.credentials import (
     TokenValidator,
 )
 from odradek.broker.security.jaas import (
+    LOGIN_MODULES,
     OAUTHBEARER_LOGIN_MODULE,
     PLAIN_LOGIN_MODULE,
     SCRAM_LOGIN_MODULE,
@@ -28,7 +29,6 @@ from odradek.broker.security.jaas import (
     parse_jaas_file,
 )
 from odradek.broker.security.sasl import SaslListener
-from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.config.definition import HIDDEN
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
@@ -42,11 +42,6 @@ logger = logging.getLogger(__name__)
 JAAS_FILE_KEY = "odradek.sasl.jaas.file"
 SERVER_SECTION = "KafkaServer"
 
-_LOGIN_MODULES = {
-    PLAIN: PLAIN_LOGIN_MODULE,
-    **dict.fromkeys(SCRAM_MECHANISMS, SCRAM_LOGIN_MODULE),
-    OAUTHBEARER: OAUTHBEARER_LOGIN_MODULE,
-}
 _KNOWN_OPTIONS = {
     PLAIN_LOGIN_MODULE: r"username|password|serviceName|user_.+",
     SCRAM_LOGIN_MODULE: r"username|password|serviceName|user_.+",
@@ -163,7 +158,7 @@ class SaslListeners(Mapping[str, SaslListener]):
     def _read_jaas_options(self, listener: str, mechanism: str) -> dict[str, str]:
         """Return the options of a mechanism's login module. Of several modules, the first takes precedence."""
         source = key = f"listener.name.{listener.lower()}.{mechanism.lower()}.sasl.jaas.config"
-        static, login_module = self._resolver.static, _LOGIN_MODULES[mechanism]
+        static, login_module = self._resolver.static, LOGIN_MODULES[mechanism]
         if (value := static.get(key)) is not None:  # as in Kafka, the key has no effect without both prefixes
             try:
                 entries = [parse_jaas_config(value.text)]
@@ -256,13 +251,13 @@ def _build_unsecured_validator(options: Mapping[str, str]) -> TokenValidator:
 
 
 def _check_mechanisms(mechanisms: tuple[str, ...]) -> None:
-    advice = f"set sasl.enabled.mechanisms to one or more of {', '.join(_LOGIN_MODULES)}"
+    advice = f"set sasl.enabled.mechanisms to one or more of {', '.join(LOGIN_MODULES)}"
     if not mechanisms:
         raise InvalidConfig(f"no SASL mechanism is enabled; {advice}")
     if "GSSAPI" in mechanisms:
         raise InvalidConfig(f"GSSAPI (Kerberos), the default SASL mechanism, is not supported; {advice}")
     for mechanism in mechanisms:
-        if mechanism not in _LOGIN_MODULES:
+        if mechanism not in LOGIN_MODULES:
             raise InvalidConfig(f"the SASL mechanism {mechanism} is not supported; {advice}")
 
 

@@ -53,11 +53,23 @@ class ScramMechanism(NamedTuple):
     hash_name: str
 
     def salt_password(self, password: str, salt: bytes, iterations: int) -> bytes:
-        """Return the SaltedPassword. Takes milliseconds, so it must not run on the event loop."""
+        """Return the SaltedPassword. Takes milliseconds, so it must not run on the event loop.
+
+        Args:
+            password: The password, which is not normalised.
+            salt: The credential's salt.
+            iterations: The number of PBKDF2 iterations.
+        """
         return hashlib.pbkdf2_hmac(self.hash_name, password.encode(), salt, iterations)
 
     def derive_credential(self, salted_password: bytes, salt: bytes, iterations: int) -> ScramCredential:
-        """Return the credential that a server stores for a SaltedPassword."""
+        """Return the credential that a server stores for a SaltedPassword.
+
+        Args:
+            salted_password: The result of `salt_password`.
+            salt: The salt that it was computed with.
+            iterations: The iteration count that it was computed with.
+        """
         stored_key = hashlib.new(self.hash_name, self.sign(salted_password, "Client Key")).digest()
         return ScramCredential(salt, stored_key, self.sign(salted_password, "Server Key"), iterations)
 

@@ -18,6 +18,7 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 from odradek.broker.security import jaas
+from odradek.broker.security.jaas import LOGIN_MODULES
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.scram import SCRAM_MECHANISMS, ScramClient, ScramError, ScramMechanism
 from odradek.broker.security.tls import TlsContext, create_client_context, describe_error
@@ -25,11 +26,6 @@ from odradek.broker.tools.client.config import ClientConfig, SaslExchange, SaslL
 from odradek.broker.tools.client.errors import AuthenticationError, ClientError
 
 SECURITY_PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
-LOGIN_MODULES = {
-    "PLAIN": jaas.PLAIN_LOGIN_MODULE,
-    **dict.fromkeys(SCRAM_MECHANISMS, jaas.SCRAM_LOGIN_MODULE),
-    "OAUTHBEARER": jaas.OAUTHBEARER_LOGIN_MODULE,
-}
 OAUTH_PACKAGE = "org.apache.kafka.common.security.oauthbearer"
 JAVA_SETTINGS = {
     "sasl.client.callback.handler.class": (),

@@ -63,11 +63,21 @@ class Identity:
         return _write(path, self.certificate_pem, 0o644)
 
     def write_key(self, path: Path, password: str | None = None) -> Path:
-        """Write the private key to a PEM file that only its owner can read, and return its path."""
+        """Write the private key to a PEM file that only its owner can read, and return its path.
+
+        Args:
+            path: The file to create or replace.
+            password: Encrypts the key, if given.
+        """
         return _write(path, self.key_pem(password), 0o600)
 
     def write_keystore(self, path: Path, password: str | None = None) -> Path:
-        """Write the key and certificate chain to one file, for `ssl.keystore.type=PEM`, and return its path."""
+        """Write the key and certificate chain to one file, for `ssl.keystore.type=PEM`, and return its path.
+
+        Args:
+            path: The file to create or replace. Only its owner can read it.
+            password: Encrypts the key, if given. It is the value of `ssl.key.password`.
+        """
         return _write(path, self.key_pem(password) + self.certificate_pem, 0o600)
 
 
