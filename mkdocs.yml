@@ -33,13 +33,15 @@ nav:
           - how-to/configure.md
           - how-to/durability.md
           - how-to/migrate.md
+      - Secure:
+          - how-to/secure.md
+          - how-to/tls.md
+          - how-to/sasl.md
+          - how-to/acls.md
       - Operate:
           - how-to/monitor.md
           - how-to/retention-and-compaction.md
           - how-to/log-directories.md
-          - how-to/tls.md
-          - how-to/sasl.md
-          - how-to/acls.md
           - how-to/quotas.md
           - how-to/limits.md
           - how-to/tune.md
