@@ -19,6 +19,7 @@ from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import ConfigResolver
+from odradek.config.security_checks import check_ignored_settings
 from odradek.config.sources import ConfigLayer, SourcedValue, parse_environment, parse_overrides, read_properties
 from odradek.config.validation import check_consistency, check_cordoned_log_dirs
 from odradek.config.views import NetworkConfig
@@ -105,6 +106,7 @@ def validate_static_config(
     """
     warnings = []
     resolved = resolve_variables({**defaults, **configured}, environ)
+    all_configured = {name: resolved[name] for name in configured}
     for name, value in list(resolved.items()):
         config_key = find_broker_key(name)
         if config_key is not None:
@@ -128,6 +130,7 @@ def validate_static_config(
         check_cordoned_log_dirs(resolver)
         network = build_network_config(resolver)
         build_broker_config(resolver)
+        warnings += check_ignored_settings(all_configured, resolver, network)
     except InvalidConfig as error:
         raise InvalidConfig(_collapse_whitespace(error.message)) from error
     if resolver.get("remote.log.storage.system.enable"):

@@ -83,7 +83,7 @@ def test_precedence_is_override_then_environment_then_file(tmp_path):
 
 def test_one_warning_for_each_unknown_key():
     loaded = load_config(
-        None, {"KAFKA_NO_SUCH": "x"}, ["other=y", "rsm.config.bucket=b", "listener.name.a.ssl.client.auth=none"]
+        None, {"KAFKA_NO_SUCH": "x"}, ["other=y", "rsm.config.bucket=b", "listener.name.plaintext.ssl.client.auth=none"]
     )
     assert loaded.warnings == (
         "Unknown configuration key no.such is ignored (environment KAFKA_NO_SUCH)",

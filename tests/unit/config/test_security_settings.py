@@ -116,3 +116,45 @@ def test_dynamic_config_cannot_contain_a_variable(name: str) -> None:
     with pytest.raises(InvalidConfig, match="static config"):
         validate_broker_configs({name: "a${env:NAME}"}, resolver, is_default=False)
     assert validate_broker_configs({name: "a:${b}:c}"}, resolver, is_default=False) == {name: "a:${b}:c}"}
+
+
+TLS_LISTENER = ["listeners=SASL_SSL://127.0.0.1:9092"]
+CLIENT_AUTH = "listener.name.sasl_ssl.ssl.client.auth=required"
+
+
+@pytest.mark.parametrize(
+    ("name", "intended"),
+    [
+        ("authoriser.class.name", AUTHORIZER),
+        ("authorizer.class", AUTHORIZER),
+        ("Authorizer.Class.Name", AUTHORIZER),
+        ("\ufeffauthorizer.class.name", AUTHORIZER),
+        ("KAFKA_AUTHORIZER_CLASS_NAME", AUTHORIZER),
+        ("listener.name.sasl_ssl.authorizer.class.name", AUTHORIZER),
+        ("odradek.http.ssl.enabled", "odradek.http.ssl.enable=true"),
+        ("ssl.clientauth", CLIENT_AUTH),
+        ("listener.name.SASL_SSL.ssl.client.auth", CLIENT_AUTH),
+        ("listener.name.sasl.ssl.ssl.client.auth", CLIENT_AUTH),  # KAFKA_LISTENER_NAME_SASL_SSL_SSL_CLIENT_AUTH
+        ("listener.name.sasl_ssl.plain.ssl.client.auth", CLIENT_AUTH),
+        ("listener.name.other.ssl.client.auth", CLIENT_AUTH),
+        ("listeners.name.sasl_ssl.ssl.client.auth", CLIENT_AUTH),
+    ],
+)
+def test_ignored_key_that_would_enable_a_protection_stops_startup(name: str, intended: str) -> None:
+    key, _, value = intended.partition("=")
+    with pytest.raises(InvalidConfig, match=f"set {key}"):
+        load_config(None, {}, [*TLS_LISTENER, f"{name}={value}"])
+    load_config(None, {}, [*TLS_LISTENER, f"{name}={value}", intended])
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "confluent.metadata.server.ssl.client.auth=required",
+        "zookeeper.ssl.client.enable=true",
+        "listener.name.other.ssl.client.auth=none",
+        "listener.name.SASL_SSL.ssl.truststore.location=/truststore",
+    ],
+)
+def test_other_ignored_key_causes_a_warning(setting: str) -> None:
+    assert len(load_config(None, {}, [*TLS_LISTENER, setting]).warnings) == 1
