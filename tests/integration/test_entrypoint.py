@@ -18,7 +18,7 @@ import pytest
 
 from tests.support import batches
 from tests.support.broker import BrokerStartupError, is_reference_run
-from tests.support.entry_point import HEALTHCHECK, WITHOUT_PRIVILEGES, EntryPointBroker, env_var_name
+from tests.support.entry_point import HEALTHCHECK, SCRIPT, WITHOUT_PRIVILEGES, EntryPointBroker, env_var_name
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 
@@ -151,6 +151,24 @@ def test_listener_missing_from_protocol_map_fails_startup(make_entrypoint: Entry
 def test_missing_keystore_fails_startup(make_entrypoint: EntrypointFactory) -> None:
     line = expect_startup_failure(make_entrypoint(KAFKA_SSL_KEYSTORE_FILENAME="no-such.jks"))
     assert line == "odradek: KAFKA_SSL_KEYSTORE_FILENAME: cannot read /etc/kafka/secrets/no-such.jks"
+
+
+@pytest.mark.parametrize("is_dangling_link", [False, True])
+def test_unreachable_mounted_properties_file_fails_startup(tmp_path: Path, is_dangling_link: bool) -> None:
+    mount, script, program = tmp_path / "config", tmp_path / "run", tmp_path / "odradek"
+    mount.mkdir()
+    if is_dangling_link:
+        (mount / "server.properties").symlink_to(tmp_path / "missing")
+    else:
+        (mount / "server.properties").touch()
+        mount.chmod(0)
+    script.write_text(SCRIPT.read_text().replace("/mnt/shared/config", str(mount)))
+    program.write_text('#!/bin/sh\necho "$@"\n')
+    program.chmod(0o755)
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
+    arguments = subprocess.check_output([*WITHOUT_PRIVILEGES, "sh", script], env=environment, text=True, timeout=30)
+    mount.chmod(0o700)
+    assert arguments.split()[-1] == str(mount / "server.properties")  # which the broker fails to read
 
 
 def test_malformed_properties_file_fails_startup(make_entrypoint: EntrypointFactory) -> None:
