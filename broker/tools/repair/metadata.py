@@ -2,15 +2,18 @@
 
 Nothing is lost if a valid snapshot is followed by an undamaged log. Otherwise a new snapshot is written at the log end,
 from the surviving records and the partition directories, so that no log becomes a stray log and no leader epoch or
-producer id is reused.
+producer id is reused. If the cluster uses ACLs, the snapshot also denies everything to all but the super users, because
+the lost records may have denied or revoked access.
 """
 
 from __future__ import annotations
 
 import os.path
+import struct
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 
+from odradek.broker.metadata.access import acl_record
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
 from odradek.broker.metadata.errors import CorruptMetadata
@@ -24,6 +27,16 @@ from odradek.broker.metadata.snapshot import (
     image_records,
     list_snapshots,
     partition_record,
+)
+from odradek.broker.security.acl import (
+    CLUSTER_RESOURCE_NAME,
+    WILDCARD,
+    WILDCARD_PRINCIPAL,
+    Acl,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    ResourceType,
 )
 from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS
 from odradek.broker.tools.offline.verify.directory import LogDirContents
@@ -121,6 +134,10 @@ def _reconstruct(fs: FileSystem, log: LogRepair, records: list[object], log_dirs
     image = _replay(MetadataImage(""), records)
     additions: list[object] = [] if METADATA_VERSION in image.features else [*bootstrap_records()]
     additions += _recover_topics(fs, image, log_dirs, log.changes)
+    if image.access.acls:
+        additions += _deny_all_access(image, log.end_offset)
+        description = "ACLs: User:* is denied everything; check the ACLs as a super user, then remove these four rules"
+        log.changes.append(Change("rebuilt", log.context.directory, description))
     # No record allocates more than one block.
     next_producer_id = max(image.next_producer_id, 0) + log.end_offset * BLOCK_SIZE
     additions.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
@@ -136,6 +153,23 @@ def _reconstruct(fs: FileSystem, log: LogRepair, records: list[object], log_dirs
         now_ms=now_ms,
         quorum=QuorumRecords(max(versions, default=1), voters[-1]) if voters else None,
     )
+
+
+def _deny_all_access(image: MetadataImage, end_offset: int) -> Iterator[object]:
+    """Yield the records of the missing DENY rules that lock out everyone but the super users."""
+    for resource_type in (ResourceType.TOPIC, ResourceType.GROUP, ResourceType.CLUSTER, ResourceType.TRANSACTIONAL_ID):
+        name = CLUSTER_RESOURCE_NAME if resource_type == ResourceType.CLUSTER else WILDCARD
+        acl = Acl(
+            resource_type,
+            name,
+            PatternType.LITERAL,
+            WILDCARD_PRINCIPAL,
+            WILDCARD,
+            AclOperation.ALL,
+            AclPermissionType.DENY,
+        )
+        if acl not in image.access.acls.values():
+            yield acl_record(struct.pack(">qq", end_offset, resource_type), acl)  # an id that no earlier repair used
 
 
 def _recover_topics(
