@@ -152,12 +152,12 @@ class TransactionAdminApi:
         )
         try:
             entries = await self._coordinator.list_transactions(
-                transaction_filter, request.transactional_id_pattern or ""
+                transaction_filter,
+                request.transactional_id_pattern or "",
+                context.get_filter(TRANSACTIONAL_ID_DESCRIBE),
             )
         except CoordinatorError as exc:
             return ListTransactionsResponse(error_code=lookup_error_code(exc))
-        if (may_describe := context.get_filter(TRANSACTIONAL_ID_DESCRIBE)) is not None:
-            entries = [entry async for entry in sliced(entries) if may_describe(entry.transactional_id)]
         states = lazy_map(
             lambda entry: list_transactions.TransactionState(
                 transactional_id=entry.transactional_id,

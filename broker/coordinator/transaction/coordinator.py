@@ -50,7 +50,7 @@ from odradek.broker.coordinator.transaction.state import (
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
@@ -461,12 +461,16 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise TransactionalIdNotFound
         return transaction
 
-    async def list_transactions(self, filters: TransactionFilter, id_pattern: str = "") -> list[TransactionListing]:
+    async def list_transactions(
+        self, filters: TransactionFilter, id_pattern: str = "", may_describe: Callable[[str], bool] | None = None
+    ) -> list[TransactionListing]:
         """Handle ListTransactions.
 
         Args:
             filters: State, producer id and duration filters.
             id_pattern: Regex that transactional ids must fully match, or "" for all.
+            may_describe: Selects the ids that the client may see. It is applied first, because the time that a pattern
+                takes to match would reveal the others.
 
         Returns:
             The matching transactional ids with their metadata.
@@ -479,6 +483,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         if self._runtime.is_loading:
             raise CoordinatorLoadInProgress
         listings = await collect(self._iter_listings())
+        if may_describe is not None:
+            listings = [listing async for listing in sliced(listings) if may_describe(listing.transactional_id)]
         if filters.states or filters.producer_ids or filters.duration_ms >= 0:
             listings = await self._run_in_executor(partial(list, filters.select(listings, now_ms=self._now_ms())))
         if not id_pattern:

@@ -481,6 +481,18 @@ async def test_id_pattern_does_not_backtrack_catastrophically() -> None:
     assert len(await rig.coordinator.list_transactions(TransactionFilter(), "(a|aa)+")) == 1
 
 
+async def test_id_pattern_is_not_matched_against_hidden_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig, matched = TransactionRig(), []
+    await rig.begin("visible")
+    await rig.begin("hidden")
+    monkeypatch.setattr(
+        "odradek.broker.coordinator.transaction.coordinator.filter_by_id_pattern",
+        lambda pattern, listings: matched.extend(listing.transactional_id for listing in listings),
+    )
+    await rig.coordinator.list_transactions(TransactionFilter(), ".*", lambda name: name == "visible")
+    assert matched == ["visible"]
+
+
 async def test_listing_yields_and_tolerates_new_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     rig, ids = TransactionRig(), {f"old-{index}" for index in range(100)}
