@@ -19,6 +19,14 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from odradek.broker.security.acl import (
+    CLUSTER_RESOURCE_NAME,
+    AclOperation,
+    AclPermissionType,
+    PatternType,
+    ResourceType,
+)
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.messages import REQUESTS
 from tests.bench import isolation_bombs, isolation_memory, isolation_requests
 from tests.bench.disks import hung_disk
@@ -32,13 +40,17 @@ MAX_RSS_MB = 400
 PROBE_TOPIC = "probe"
 PROBE_INTERVAL_S = 0.01
 TIMEOUT_S = 300
+AUTHORIZER_PROPERTIES = {"authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+"""Everything is allowed while a scenario prepares the broker."""
+ACL_PRINCIPALS = {"allow": "User:ANONYMOUS", "deny": "User:other"}
 
 
 class Run:
     """The broker of one scenario and its measurements."""
 
-    def __init__(self, broker: BrokerProcess) -> None:
+    def __init__(self, broker: BrokerProcess, acl_principal: str | None = None) -> None:
         self.broker = broker
+        self._acl_principal = acl_principal
         self.misses: list[str] = []
         self.outcome = ""
         """Printed with the current measurement, such as "connection closed"."""
@@ -52,9 +64,27 @@ class Run:
     def connect(self) -> RawClient:
         return RawClient((self.broker.host, self.broker.port), timeout_s=TIMEOUT_S)
 
+    def _create_acls(self, principal: str) -> None:
+        """Restrict everything but the probe's topic to one principal. Each prefix length slows down a decision."""
+        types = (ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID)
+        rules = [
+            (ResourceType.TOPIC, PROBE_TOPIC, PatternType.LITERAL, "User:*"),
+            (ResourceType.CLUSTER, CLUSTER_RESOURCE_NAME, PatternType.LITERAL, principal),
+            *((resource_type, "*", PatternType.LITERAL, principal) for resource_type in types),
+            *((ResourceType.TOPIC, "p" * length, PatternType.PREFIXED, principal) for length in range(1, 33)),
+        ]
+        fields = ("resource_type", "resource_name", "resource_pattern_type", "principal")
+        allow_all = {"host": "*", "operation": AclOperation.ALL, "permission_type": AclPermissionType.ALLOW}
+        with self.connect() as client:
+            creations = [dict(zip(fields, rule, strict=True)) | allow_all for rule in rules]
+            assert not any(each.error_code for each in client.request("create_acls", 3, creations=creations).results)
+
     @contextlib.contextmanager
     def measure(self, label: str) -> Iterator[None]:
         """Run the probe during the block and print one row of results."""
+        if self._acl_principal is not None:
+            self._create_acls(self._acl_principal)
+            self._acl_principal = None
         pipe, child_pipe = multiprocessing.Pipe()
         probe = multiprocessing.get_context("fork").Process(target=self._probe, args=(child_pipe,))
         probe.start()
@@ -149,6 +179,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.isolation", description=__doc__)
     parser.add_argument("--only", metavar="REGEX", default="", help="run the scenarios whose names match")
     parser.add_argument("--list", action="store_true", help="print the scenario names and exit")
+    parser.add_argument("--acls", choices=ACL_PRINCIPALS, help="allow or deny the api-* loads with an authorizer")
     options = parser.parse_args()
     scenarios = [scenario for scenario in SCENARIOS if re.search(options.only, scenario.name)]
     if not scenarios:
@@ -161,7 +192,8 @@ def main() -> int:
     misses, started = [], time.perf_counter()
     for scenario in scenarios:
         with tempfile.TemporaryDirectory(prefix="odradek-isolation-") as directory:
-            run = Run(BrokerProcess(Path(directory), scenario.properties))
+            properties = {**scenario.properties, **(AUTHORIZER_PROPERTIES if options.acls else {})}
+            run = Run(BrokerProcess(Path(directory), properties), ACL_PRINCIPALS.get(options.acls))
             try:
                 if scenario.should_start:
                     run.start()
