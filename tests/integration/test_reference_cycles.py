@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.runtime.gc_tuning import gc_disabled
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages import REQUESTS
 from odradek.testing import EmbeddedBroker
@@ -68,8 +69,9 @@ def test_deleted_topics_segments_groups_and_connections_leave_no_cycles(tmp_path
         assert not counts
 
 
-def test_requests_are_not_kept_in_cycles_by_their_errors() -> None:
-    config = {**CONFIG, "auto.create.topics.enable": False}
+@pytest.mark.parametrize("authorizer", ["", STANDARD_AUTHORIZER], ids=["allowed", "denied"])
+def test_requests_are_not_kept_in_cycles_by_their_errors(authorizer: str) -> None:
+    config = {**CONFIG, "auto.create.topics.enable": False, "authorizer.class.name": authorizer}
     with EmbeddedBroker(config, in_process=True) as broker:
         host, port = broker.bootstrap_servers.split(":")
         frames = []

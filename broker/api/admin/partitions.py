@@ -185,7 +185,7 @@ class ElectLeadersApi:
                 size=len(partitions),
             )
         except MetadataError as exc:
-            results = await collect(ElectionResult(tp, exc) for tp in partitions)
+            results = await collect(ElectionResult(tp, exc.detached()) for tp in partitions)
             response = ElectLeadersResponse(error_code=to_error_code(exc, context))
         else:
             response = ElectLeadersResponse()

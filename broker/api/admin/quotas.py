@@ -128,7 +128,8 @@ class ClientQuotasApi:
             )
         except MetadataError as exc:
             results = await collect(
-                QuotaResult(entity, exc) for entity in dict.fromkeys(alteration.entity for alteration in alterations)
+                QuotaResult(entity, exc.detached())
+                for entity in dict.fromkeys(alteration.entity for alteration in alterations)
             )
         return AlterClientQuotasResponse(
             entries=lazy_map(lambda result: _build_response_entry(result, context), results)

@@ -146,7 +146,7 @@ class ScramCredentialsApi:
             )
         except MetadataError as exc:
             users = dict.fromkeys([user for user, _ in deletions] + [entry.user for entry in upsertions])
-            results = await collect(AlterCredentialResult(user, exc) for user in users)
+            results = await collect(AlterCredentialResult(user, exc.detached()) for user in users)
         return AlterUserScramCredentialsResponse(
             results=lazy_map(lambda result: _build_alter_credentials_result(result, context), results)
         )
