@@ -1,7 +1,7 @@
-"""The record of which logs have flushed records that the checkpoint files do not show yet.
+"""A journal of the logs that have flushed records but are not in the checkpoint files yet.
 
 Everything else that a flush leaves is in the partition directory. If that is removed after a crash, only this file
-tells the partition from one whose log was never created. Kafka ignores it.
+distinguishes the partition from one whose log was never created. Kafka ignores it.
 
 See docs/design/adr/0020-non-destructive-recovery.md.
 """
@@ -41,7 +41,7 @@ class FirstFlushJournal:
         self._path = os.path.join(log_dir, FIRST_FLUSHES_FILE)
         self._lock = lock
         self.offsets: dict[TopicPartition, int] = {}  # the end offset of each first flush
-        self.checkpoints: tuple[Mapping[TopicPartition, int], ...] = ({},)  # the written ones that recovery needs
+        self.checkpoints: tuple[Mapping[TopicPartition, int], ...] = ({},)  # recovery points and high watermarks
 
     def load(self) -> None:
         """Read the entries, skipping invalid ones. Like a checkpoint, an unreadable file counts as empty."""
@@ -55,7 +55,12 @@ class FirstFlushJournal:
         return all(offsets.get(tp) for offsets in self.checkpoints)
 
     def record(self, tp: TopicPartition, offset: int) -> None:
-        """Record that the log of `tp` is durable below `offset`, unless it is already known to have records."""
+        """Append an entry, unless the journal or the checkpoints already show that the log has records.
+
+        Args:
+            tp: The partition.
+            offset: Its log is durable below this offset.
+        """
         if tp not in self.offsets and not self._is_checkpointed(tp):
             with self._lock, closing(self._fs.open(self._path, create=True)) as file:
                 file.write_at(_format_entry(tp, offset), file.size())

@@ -374,9 +374,8 @@ class LogFactory:
             loader.high_watermarks.get(log_to_load.tp, 0),
             loader.had_clean_shutdown,
             is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in loader.log_dir.unreadable_checkpoints,
-            cleaner_offset=loader.cleaner_offsets.get(log_to_load.tp, 0),
             # The checkpoint of a future log is still in the directory of its source.
-            has_cleaner_checkpoint=log_to_load.is_future or log_to_load.tp in loader.cleaner_offsets,
+            cleaner_offset=loader.cleaner_offsets.get(log_to_load.tp, 0 if log_to_load.is_future else None),
         )
         log = self._open(
             log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
@@ -435,7 +434,7 @@ class LogFactory:
             recovery_point=None if parameters.is_recovery_point_lost else parameters.recovery_point,
             log_start_offset=parameters.log_start_offset,
             high_watermark=parameters.high_watermark,
-            cleaner_offset=parameters.cleaner_offset if parameters.has_cleaner_checkpoint else None,
+            cleaner_offset=parameters.cleaner_offset,
             clean=parameters.had_clean_shutdown,
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,

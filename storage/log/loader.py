@@ -209,8 +209,7 @@ class LoadParameters(NamedTuple):
     high_watermark: int = 0
     had_clean_shutdown: bool = False
     is_recovery_point_lost: bool = False
-    cleaner_offset: int = 0
-    has_cleaner_checkpoint: bool = False
+    cleaner_offset: int | None = None  # None if the log has no cleaner checkpoint
 
 
 def load_log(state: LogState, parameters: LoadParameters, progress: LoadProgress) -> None:
@@ -301,7 +300,7 @@ def _may_have_been_compacted(state: LogState, parameters: LoadParameters) -> boo
     """Return False if nothing suggests compaction. A segment that was split after an offset overflow does."""
     base_offsets = state.segments.base_offsets()
     was_split = any(end - start > MAX_RELATIVE_OFFSET for start, end in pairwise(base_offsets))
-    return parameters.has_cleaner_checkpoint or was_split or not base_offsets
+    return parameters.cleaner_offset is not None or was_split or not base_offsets
 
 
 def _collect_evidence(
@@ -320,7 +319,13 @@ def _collect_evidence(
             end_offset = max(end_offset, min(recovery_point, high_watermark))
         likely_offset = end_offset or max(recovery_point, high_watermark)
         return FlushEvidence(
-            True, likely_offset, end_offset, likely_offset, likely_offset, damaged_segments, parameters.cleaner_offset
+            True,
+            likely_offset,
+            end_offset,
+            likely_offset,
+            likely_offset,
+            damaged_segments,
+            parameters.cleaner_offset or 0,
         )
     recorded_offset = 0 if flushed is None else flushed.offset  # has a checksum
     likely_offset = max(recovery_point, high_watermark, recorded_offset)
@@ -334,7 +339,7 @@ def _collect_evidence(
         likely_offset,
         recovery_point if flushed is None else recorded_offset,  # a truncation would have created the file
         damaged_segments,
-        parameters.cleaner_offset,
+        parameters.cleaner_offset or 0,
     )
 
 

@@ -160,13 +160,7 @@ class PartitionLog:
         )
         producers.limit = state.stats.producer_ids
         parameters = LoadParameters(
-            recovery_point or 0,
-            log_start_offset,
-            high_watermark,
-            clean,
-            recovery_point is None,
-            cleaner_offset or 0,
-            cleaner_offset is not None,
+            recovery_point or 0, log_start_offset, high_watermark, clean, recovery_point is None, cleaner_offset
         )
         local_progress = LoadProgress()
         try:
