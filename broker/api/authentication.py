@@ -58,6 +58,10 @@ class SaslGate:
         request.handler = self._process(frame if context.owns_frame else bytes(frame), request)
         return request
 
+    def record_timeout(self) -> None:
+        """Record that the client did not log in before the deadline."""
+        self._authenticator.record_failure("timed out")
+
     async def _handle_api_versions(self, request: ApiVersionsRequest, version: int) -> ApiVersionsResponse:
         self._context.api_version = version
         response: ApiVersionsResponse = await self._routes[ApiKey.API_VERSIONS].handler(request, self._context)
@@ -71,9 +75,12 @@ class SaslGate:
             response = await authenticator.receive(frame)
         except Exception as failure:  # the state is FAILED
             logger.error("authentication failed reason=%r", type(failure), exc_info=exc_info_if_unexpected(failure))
+        del frame  # it may not count towards any limit during the delay
         if authenticator.state is State.FAILED:
             await asyncio.sleep(self._failure_delay_s)
             connection.stop()
+        # `finish` releases the frame's memory, which `complete_login` requires. It resumes the connection only in a
+        # later event loop iteration, so the next request has the principal.
         request.finish(response)
         if authenticator.state is State.AUTHENTICATED:
             assert authenticator.identity is not None

@@ -32,6 +32,8 @@ from odradek.protocol.messages.api_versions import (
 FIRST_VERSION_WITH_SOFTWARE_INFO = 3
 FIRST_VERSION_WITH_FEATURE_LEVEL_ZERO = 4
 """Older Java clients cannot read a supported feature whose lowest level is 0."""
+MAX_SOFTWARE_INFO_LENGTH = 2048
+"""What a connection keeps, even before login. It is longer than any value that a telemetry subscription can match."""
 
 _SOFTWARE_INFO_PATTERN = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 
@@ -62,8 +64,8 @@ class ApiVersionsApi:
             return ApiVersionsResponse(error_code=ErrorCode.INVALID_REQUEST)
         if version >= FIRST_VERSION_WITH_SOFTWARE_INFO:
             context.software_name, context.software_version = (
-                request.client_software_name,
-                request.client_software_version,
+                request.client_software_name[:MAX_SOFTWARE_INFO_LENGTH],
+                request.client_software_version[:MAX_SOFTWARE_INFO_LENGTH],
             )
         image = self._image()
         return ApiVersionsResponse(

@@ -73,7 +73,7 @@ def check_no_dynamic_sasl_configs(image: MetadataImage, resolver: ConfigResolver
         try:
             check_sasl_keys_are_static(image.configs.get((BROKER_RESOURCE, resource_name), {}), resolver)
         except InvalidConfig as error:
-            raise UnsupportedCluster(f"{error}; delete the dynamic values first") from None
+            raise UnsupportedCluster(f"{error}; start without SASL listeners to delete the dynamic values") from None
 
 
 def _find_unsupported(image: MetadataImage, node_id: int) -> Iterator[tuple[str, str]]:

@@ -161,6 +161,9 @@ class RequestGate(Protocol):
     def intercept(self, frame: memoryview, context: RequestContext) -> PendingRequest | None:
         """Return None to admit a frame. Otherwise return a request whose handler processes it instead."""
 
+    def record_timeout(self) -> None:
+        """Record that the client did not log in before the deadline."""
+
 
 class ConnectionResources:
     """Buffers and dependencies shared by all connections that use the same dispatcher."""
@@ -217,6 +220,7 @@ class Connection:
         "_is_stopping",
         "_is_waiting_for_memory",
         "_large_buffer",
+        "_login_timeout_s",
         "_login_timer",
         "_page_load_task",
         "_reserved_at",
@@ -232,6 +236,7 @@ class Connection:
         "large_frame_received_bytes",
         "last_active",
         "listener",
+        "on_authenticated",
         "pending",
         "recv_buffer",
         "send_queue",
@@ -248,6 +253,8 @@ class Connection:
         self._resources = self._resources_after_login = resources
         self._gate: RequestGate | None = None
         self._login_timer: asyncio.TimerHandle | None = None  # set until the client has authenticated
+        self._login_timeout_s = 0.0
+        self.on_authenticated: Callable[[Connection], None] | None = None
         self._transport = transport
         self.listener = listener
         self.client_host = client_host
@@ -283,10 +290,20 @@ class Connection:
         Args:
             gate: Authenticates the client, and then calls `complete_login`.
             resources: The request memory and frame size limit that apply until then.
-            timeout_s: Time after which the connection is closed unless the client has authenticated.
+            timeout_s: Time from `complete_handshake` in which the client must authenticate.
         """
-        self._gate, self._resources = gate, resources
-        self._login_timer = resources.loop.call_later(timeout_s, self.close)
+        self._gate, self._resources, self._login_timeout_s = gate, resources, timeout_s
+
+    def complete_handshake(self) -> None:
+        """Start the login deadline, if a login is required, because the transport can now carry requests."""
+        if self._gate is not None:
+            self._login_timer = self._resources.loop.call_later(self._login_timeout_s, self._expire_login, self._gate)
+        elif self.on_authenticated is not None:
+            self.on_authenticated(self)
+
+    def _expire_login(self, gate: RequestGate) -> None:
+        self.close()
+        gate.record_timeout()
 
     def complete_login(self, principal: str) -> None:
         """Set the client's principal and lift the limits of `require_login`. No frame may be in progress."""
@@ -299,6 +316,8 @@ class Connection:
         self._set_recv_buffer(_EMPTY)
         self._resources = self._resources_after_login
         self._set_recv_buffer(buffered)
+        if self.on_authenticated is not None:
+            self.on_authenticated(self)
 
     def get_request_memory(self) -> RequestMemory:
         """Return the memory that received bytes count towards, which changes at login."""

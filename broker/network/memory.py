@@ -117,6 +117,11 @@ class RequestMemory:
         """Return whether other connections wait for the share in which `user` has a reservation."""
         return any(user in share.holders and bool(share.waiters) for share in self._shares)
 
+    def find_contenders(self) -> dict[MemoryUser, int]:
+        """Return the frame size of each holder and waiter in the shares that have waiters."""
+        contended = [share for share in self._shares if share.waiters]
+        return {user: size for share in contended for user, size in (*share.holders.items(), *share.waiters.items())}
+
     def try_demote(self, user: MemoryUser) -> bool:
         """Move a long-lived reservation out of the share that ordinary producers need."""
         size = self._ordinary.holders.get(user, 0)

@@ -10,9 +10,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
+from odradek.broker.network.logins import PendingLogins, evict_largest_memory_user
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
@@ -77,6 +78,7 @@ class SocketServer:
         self._request_memory = RequestMemory(self._resource_limits.requests)
         self._login_memory = RequestMemory(ResourceLimit(maximum=LOGIN_MEMORY_BYTES))
         self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
+        self._pending_logins = PendingLogins()
         self._rate_quotas = rate_quotas
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
@@ -240,9 +242,15 @@ class SocketServer:
         host = address[0].removeprefix("::ffff:") if "." in address[0] else address[0]  # unmap an IPv4 client
         exceeded_limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
         if exceeded_limit is not None:
-            client_socket.close()
-            self._record_rejection(listener, host, exceeded_limit)
-            return
+            if not self._evict_pending_login(host, listener.name):
+                client_socket.close()
+                self._record_rejection(listener, host, exceeded_limit)
+                return
+            self._record_rejection(listener, host, exceeded_limit, "closed an unauthenticated connection to admit one")
+            if client_socket.fileno() >= self._first_reserved_fd:
+                with suppress(OSError):  # moves to the descriptor that has just been freed
+                    client_socket, reserved = client_socket.dup(), client_socket
+                    reserved.close()
         throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
         if throttle_ms:
             self._throttled_sockets.add(client_socket)
@@ -259,13 +267,17 @@ class SocketServer:
             tls = self._tls_acceptor.create_transport(client_socket, self._login_memory)
         transport = tls or PlaintextTransport(client_socket)
         connection = Connection(self._resources[listener.name], transport, listener, host, self._accepted_count)
-        if tls is not None:
-            tls.start_handshake(connection, self._tasks)
         connection.context.client_port = address[1]
         if listener.name in self._logins:
             policy, resources = self._logins[listener.name]
             timeout_s = self._config.authentication_timeout_ms / 1000
             connection.require_login(policy.create_gate(connection.context), resources, timeout_s)
+        if tls is not None or listener.name in self._logins:
+            self._pending_logins.add(connection)
+        if tls is None:
+            connection.complete_handshake()
+        else:
+            tls.start_handshake(connection, self._tasks)
         self._connections[connection.id] = connection
         self._counts_by_host[host] += 1
         self._counts_by_listener[listener.name] += 1
@@ -306,6 +318,14 @@ class SocketServer:
             return f"max.connections.per.ip={host_limit}"
         return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
 
+    def _evict_pending_login(self, host: str, listener_name: str) -> bool:
+        """Try to make room for a new connection. Nothing makes room for an address that has reached its own limit."""
+        limits = self._limits
+        if self._counts_by_host[host] >= self._limits_per_host.get(host, limits.max_connections_per_ip):
+            return False
+        is_full = self._counts_by_listener[listener_name] >= limits.for_listener(listener_name).max_connections
+        return self._pending_logins.evict_for(listener_name, host, is_listener_full=is_full)
+
     def _is_protected_listener(self, listener_name: str) -> bool:
         """Return True if the listener is exempt from the broker-wide max.connections.
 
@@ -313,7 +333,9 @@ class SocketServer:
         """
         return len(self._config.listeners) > 1 and listener_name == self._config.inter_broker_listener_name
 
-    def _record_rejection(self, listener: ListenerConfig, host: str, limit: str) -> None:
+    def _record_rejection(
+        self, listener: ListenerConfig, host: str, limit: str, event: str = "connection refused"
+    ) -> None:
         """Count a rejected connection, logging at most once per interval."""
         self._rejected_count += 1
         if self._is_rejection_log_suppressed:
@@ -321,7 +343,8 @@ class SocketServer:
         self._is_rejection_log_suppressed = True
         self._scheduler.call_later(REJECTION_LOG_INTERVAL_MS, self._resume_rejection_log)
         logger.warning(
-            "connection refused listener=%s peer=%s limit=%s total_refused=%d",
+            "%s listener=%s peer=%s limit=%s total_refused=%d",
+            event,
             listener.name,
             host,
             limit,
@@ -335,6 +358,7 @@ class SocketServer:
         """Close stalled connections and release idle buffers. Call about once per second."""
         self._request_memory.release_idle_pool()
         self._login_memory.release_idle_pool()
+        evict_largest_memory_user(cast("dict[Connection, int]", self._login_memory.find_contenders()))
         are_files_scarce = self._resource_limits.pinned_files.is_half_used
         if not are_files_scarce and not self._resource_limits.requests.used:
             return
@@ -361,6 +385,7 @@ class SocketServer:
 
     def _on_connection_closed(self, connection: Connection) -> None:
         del self._connections[connection.id]
+        self._pending_logins.remove(connection)
         self._counts_by_listener[connection.listener.name] -= 1
         host = connection.client_host
         self._counts_by_host[host] -= 1

@@ -18,7 +18,6 @@ from typing import Any
 from odradek import _platform
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import RequestMemory
-from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
@@ -49,7 +48,7 @@ class TlsAcceptor:
         listeners: The contexts of the TLS listeners.
         audit: Records logins with certificates and failed handshakes.
         run_in_executor: Runs the steps of handshakes.
-        timeout_ms: Time allowed for a handshake.
+        timeout_ms: Time allowed for a handshake, excluding its wait behind other new handshakes.
         failure_delay_ms: Time between a failed handshake and the close, in which the client can read the alert.
     """
 
@@ -112,9 +111,10 @@ class TlsTransport:
             tasks: Owns the handshake's task.
         """
         self._connection = connection
-        self._handshake = tasks.spawn("handshake", self._run_handshake(connection.context))
+        self._handshake = tasks.spawn("handshake", self._run_handshake(connection))
 
-    async def _run_handshake(self, context: RequestContext) -> None:
+    async def _run_handshake(self, connection: Connection) -> None:
+        context = connection.context
         acceptor, name, host = self._acceptor, context.listener.name, context.client_host
         self._is_at_eof = True  # unless the handshake succeeds
         try:
@@ -135,6 +135,7 @@ class TlsTransport:
             if principal is not None:
                 context.principal = principal
                 acceptor.audit.record_login(listener=name, mechanism="SSL", host=host, principal=principal)
+            connection.complete_handshake()
         finally:
             acceptor.handshakes.pop(self, None)
             self._handshake = None
@@ -150,7 +151,14 @@ class TlsTransport:
         """Complete the handshake, and return the principal if a certificate determines it."""
         acceptor = self._acceptor
         await self._receive_record()
+        # The queue is not the client's delay. If it counted, a long queue would leave no handshake time to finish.
+        remaining_s = (deadline.when() or 0) - self._loop.time()
+        deadline.reschedule(None)
         async with acceptor.first_steps:
+            deadline.reschedule(self._loop.time() + remaining_s)
+            with suppress(BlockingIOError):
+                if not self.socket.recv(1, socket.MSG_PEEK):  # saves the signature for a client that has given up
+                    raise ConnectionError(0, "the client disconnected during the handshake")
             if len(acceptor.handshakes) >= MAX_HANDSHAKES:
                 oldest = acceptor.handshakes.pop(next(iter(acceptor.handshakes)))
                 if not oldest.expired():

@@ -120,6 +120,7 @@ class SaslServerAuthenticator:
         self._mechanism = "none"
         self._exchange = Exchange()
         self._has_raw_tokens = False
+        self._is_failure_recorded = False
         self._expires_at_ns: int | None = None
         self._next_reauthentication_ns = 0
 
@@ -162,10 +163,11 @@ class SaslServerAuthenticator:
                 return await self._receive_raw_token(bytes(frame))
             return await self._receive_authenticate(memoryview(frame))
         except ProtocolError:
-            self._record_failure("malformed or unsupported request")
+            self.record_failure("malformed or unsupported request")
             return []
         except _Failure as failure:
-            self._record_failure(str(failure))
+            self.record_failure(str(failure))
+            self._exchange = Exchange()  # the user name may be as large as a frame
             return failure.response
 
     async def _receive_request(self, frame: memoryview, state: State) -> list[Any]:
@@ -244,7 +246,7 @@ class SaslServerAuthenticator:
         identity = exchange.identity
         if identity is None:
             if exchange.rejection is not None:  # recorded now, because the client need not respond
-                self._record_failure(exchange.rejection, is_rejection=True)
+                self.record_failure(exchange.rejection)
             self.state = State.EXCHANGE
             return challenge, 0
         if previous is not None and previous.user != identity.user:
@@ -268,8 +270,10 @@ class SaslServerAuthenticator:
             limits_ms.append(max(0, identity.expires_at_ms - self._clock.now_ms()))
         return min(limits_ms, default=None)
 
-    def _record_failure(self, reason: str, *, is_rejection: bool = False) -> None:
-        if is_rejection or self._exchange.rejection is None:
+    def record_failure(self, reason: str) -> None:
+        """Write a failed login to the audit log, unless this connection already has one."""
+        if not self._is_failure_recorded:
+            self._is_failure_recorded = True
             self._audit.record_failed_login(
                 listener=self._listener.name,
                 mechanism=self._mechanism,

@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 MIN_ITERATIONS, MAX_ITERATIONS = 4_096, 16_384
 MAX_EXTENSIONS = 16
+MAX_CLIENT_DATA_LENGTH = 1024
+"""Limit on a client's nonce and extensions, which the server keeps and echoes before the client has proven anything."""
 
 _NONCE = r"(?P<nonce>[!-+\--~]++)"
 _BASE64 = r"[A-Za-z0-9+/]*+={0,2}"
@@ -113,6 +115,8 @@ class ScramServer:
         """Return the server-first message for a client-first message, or raise ScramError."""
         first = _parse(_CLIENT_FIRST, message, "client-first")
         self.user = unescape_name(first["user"])
+        if len(first["nonce"]) + len(first["extensions"]) > MAX_CLIENT_DATA_LENGTH:
+            raise ScramError("the nonce or the extensions are too long")
         if "tokenauth=true" in first["extensions"].lower().split(","):
             raise ScramError("delegation tokens are not supported")
         if first["authzid"] and unescape_name(first["authzid"]) != self.user:

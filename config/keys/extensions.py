@@ -94,7 +94,7 @@ KEYS: tuple[ConfigKey, ...] = (
         10_000,
         Range(1),
         LOW,
-        "Time in which a new connection must complete its TLS handshake and SASL login.",
+        "Time allowed for a TLS handshake, excluding its wait behind other handshakes, and again for a SASL login.",
     ),
     broker_key(
         "odradek.add.scram",

@@ -2,6 +2,7 @@
 
 import contextlib
 import struct
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli import main
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from tests.support import batches
 from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
 from tests.support.ports import free_port
@@ -22,6 +24,7 @@ ISSUER = TokenIssuer()
 HOUR_MS = "3600000"
 FAILURE_DELAY_MS = 200
 SESSION_MS = 500
+OTHER_HOST = "127.0.0.2"
 
 
 class SaslBroker(BrokerProcess):
@@ -198,6 +201,46 @@ def test_deadline_closes_only_connections_that_have_not_logged_in(broker_factory
         silent.expect_close()
         halfway.expect_close()
         assert client.metadata([]).brokers
+    eventually(lambda: broker.log_text().count('reason="timed out"') == 2)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.parametrize("limit", ["max.connections", "listener.name.plaintext.max.connections", "descriptors"])
+def test_one_address_cannot_take_every_connection(broker_factory: BrokerFactory, limit: str) -> None:
+    properties = sasl_properties({"alice": "secret"}) | {"odradek.authentication.timeout.ms": HOUR_MS}
+    broker = broker_factory(properties | ({} if limit == "descriptors" else {limit: "10"}), start=False)
+    command = ["sh", "-c", 'ulimit -n 200 && exec "$@"', "sh", *broker.command()]
+    broker.command = lambda: command
+    broker.start()
+    address = broker.host, broker.port
+    with (
+        connect(address, "alice", "secret", source_host=OTHER_HOST) as established,
+        connections(address, 200, source_host=OTHER_HOST) as intruders,
+    ):
+        intruders[-1].expect_close()
+        with connect(address, "alice", "secret") as first, connect(address, "alice", "secret") as second:
+            assert all(client.metadata([]).brokers for client in (established, first, second))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_one_address_cannot_keep_the_login_memory_from_a_large_token(sasl_broker: SaslBroker) -> None:
+    address = sasl_broker.addresses["MAIN"]
+    with connections(address, 100, source_host=OTHER_HOST) as intruders:
+        for intruder in intruders:
+            intruder.socket.setblocking(False)
+            intruder.socket.send(struct.pack(">i", 524_288) + bytes(200_000))
+        with connect(address, "dave", ISSUER.sign("dave", padding="x" * 20_000), "OAUTHBEARER") as client:
+            assert client.metadata([]).brokers
+
+
+def test_request_pipelined_behind_a_login_has_its_principal(broker_factory: BrokerFactory) -> None:
+    authorizer = {"authorizer.class.name": STANDARD_AUTHORIZER, "super.users": "User:alice"}
+    broker = broker_factory(sasl_properties({"alice": "hunter2"}) | authorizer)
+    with RawClient((broker.host, broker.port)) as client:
+        request = client.frame("describe_user_scram_credentials", 0, users=None)[1]
+        client.socket.sendall(login_frames(client, "hunter2") + request)
+        client.receive_frame(), client.receive_frame()
+        assert client.receive("describe_user_scram_credentials", 0)[1].error_code == 0
 
 
 def test_user_from_storage_format_can_log_in(broker_factory: BrokerFactory, tmp_path: Path) -> None:
@@ -221,12 +264,20 @@ def test_default_mechanism_stops_startup_with_one_line(broker_factory: BrokerFac
     assert "GSSAPI" in line and "sasl.enabled.mechanisms" in line
 
 
-def test_stored_dynamic_sasl_setting_stops_startup(broker_factory: BrokerFactory) -> None:
+def test_stored_dynamic_sasl_setting_stops_startup_until_it_is_deleted(broker_factory: BrokerFactory) -> None:
     broker, key = broker_factory(), "listener.name.plaintext.plain.sasl.jaas.config"
     with RawClient((broker.host, broker.port)) as client:
         config = {"name": key, "config_operation": 0, "value": f"{PLAIN_LOGIN_MODULE} required;"}
         resource = {"resource_type": 4, "resource_name": "1", "configs": [config]}
         assert client.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code == 0
-    broker.properties |= sasl_properties({"alice": "secret"})
+    secured = broker.properties = broker.properties | sasl_properties({"alice": "secret"})
     with pytest.raises(BrokerStartupError, match=key):
         broker.restart()
+
+    broker.properties = secured | {"listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT"}
+    broker.start()
+    entity = ["--entity-type", "brokers", "--entity-name", "1"]
+    assert main(["configs", "--bootstrap-server", broker.bootstrap, "--alter", *entity, "--delete-config", key]) == 0
+    broker.properties = secured
+    broker.restart()
+    connect((broker.host, broker.port), "alice", "secret").close()

@@ -317,3 +317,19 @@ def test_unusable_settings_stop_startup(start, setting: dict[str, str]) -> None:
         start(setting)
     assert "Traceback" not in str(raised.value)
     assert next(iter(setting)).split(".", 3)[3] in str(raised.value).splitlines()[-1]
+
+
+def test_sasl_ssl_audits_a_stalled_handshake_and_a_stalled_login(start) -> None:
+    broker = start(
+        {
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,REQUIRED:SSL,REQUESTED:SASL_SSL,CONTROLLER:SSL",
+            "sasl.enabled.mechanisms": "SCRAM-SHA-256",
+            "odradek.authentication.timeout.ms": "2000",
+        }
+    )
+    with broker.connect(listener="REQUESTED") as silent, RawClient((broker.host, broker.ports["REQUESTED"])) as stalled:
+        stalled.socket.sendall(b"\x16")
+        stalled.expect_close()
+        for mechanism in ("SSL", "none"):
+            eventually(lambda line=f'mechanism={mechanism} reason="timed out"': line in broker.log_text())
+        silent.expect_close()

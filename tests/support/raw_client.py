@@ -47,11 +47,16 @@ class RawClient:
     """One connection. Correlation ids start at 1, and ``request`` checks that the response's id matches."""
 
     def __init__(
-        self, address: tuple[str, int], *, client_id: str | None = "raw", timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        address: tuple[str, int],
+        *,
+        client_id: str | None = "raw",
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        source_host: str | None = None,
     ):
         self.address = address
         self.client_id = client_id
-        self.socket = socket.create_connection(address, timeout=timeout_s)
+        self.socket = socket.create_connection(address, timeout_s, (source_host, 0) if source_host else None)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._correlation_ids = itertools.count(1)
         self._versions: dict[int, tuple[int, int]] | None = None

@@ -1,11 +1,11 @@
 import pytest
 
-from odradek.broker.api.versions import ApiVersionsApi
+from odradek.broker.api.versions import MAX_SOFTWARE_INFO_LENGTH, ApiVersionsApi
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.api_versions import ApiVersionsRequest
-from tests.unit.broker.conftest import SendRequest
+from tests.unit.broker.conftest import PLAINTEXT_LISTENER, SendRequest
 
 IMAGE = MetadataImage("c", features={"metadata.version": 29}, kraft_version=1, features_epoch=4)
 
@@ -52,6 +52,13 @@ async def test_features_with_zero_minimum_require_v4(
     assert response.finalized_features_epoch == 4
     finalized = [(f.name, f.min_version_level, f.max_version_level) for f in response.finalized_features]
     assert finalized == [("kraft.version", 1, 1), ("metadata.version", 29, 29)]
+
+
+async def test_connection_keeps_only_the_start_of_long_software_info() -> None:
+    context = RequestContext(1, PLAINTEXT_LISTENER, "127.0.0.1", ApiKey.API_VERSIONS, 3)
+    request = ApiVersionsRequest(client_software_name="a" * 30_000, client_software_version="1" * 30_000)
+    await create_api().api_versions(request, context)
+    assert len(context.software_name) == len(context.software_version) == MAX_SOFTWARE_INFO_LENGTH
 
 
 async def test_unsupported_features_are_not_reported(send_request: SendRequest) -> None:

@@ -270,6 +270,36 @@ async def test_key_updates_work_but_a_flood_closes_the_connection(server: Server
     assert b"late" not in server.echo.seen
 
 
+async def queue_hello(server: Server) -> Client:
+    """Return a client whose hello the broker has received, but cannot process yet."""
+    server.acceptor.first_steps = asyncio.Semaphore(0)
+    client = Client(server)
+    with suppress(ssl.SSLWantReadError):
+        client.ssl.do_handshake()
+    await client.send_raw(client.outgoing.read())
+    await wait_until(lambda: server.requests.used)
+    return client
+
+
+async def test_time_in_the_handshake_queue_does_not_count(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    get_time = loop.time
+    queued, silent = await queue_hello(server), Client(server)
+    await asyncio.sleep(0)  # starts the deadline of the silent client
+    monkeypatch.setattr(loop, "time", lambda: get_time() + 61)
+    await wait_until(lambda: silent.connection.closed)
+    server.acceptor.first_steps.release()
+    await (await queued.handshake()).echo()
+
+
+async def test_nothing_is_signed_for_a_client_that_has_left_the_queue(server: Server) -> None:
+    client = await queue_hello(server)
+    client.socket.shutdown(socket.SHUT_WR)
+    server.acceptor.first_steps.release()
+    await wait_until(lambda: client.connection.closed)
+    assert client.socket.recv(1) == b""
+
+
 async def test_too_many_handshakes_abort_the_oldest(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_transport, "MAX_HANDSHAKES", 2)
     established = await Client(server).handshake()

@@ -179,6 +179,14 @@ def test_bad_scram_final_message(token: bytes) -> None:
     assert_rejected(session, token)
 
 
+@pytest.mark.parametrize("rest", [b"c" * 1025, b"c,a=" + b"x" * 1024], ids=["nonce", "extension"])
+def test_scram_server_does_not_keep_large_data_from_an_unauthenticated_client(rest: bytes) -> None:
+    server = ScramServer(SHA_256, lambda user: CREDENTIALS[user, 1], "server")
+    assert server.respond_to_first(b"n,,n=alice,r=" + rest[:1024])
+    with pytest.raises(ScramError):
+        server.respond_to_first(b"n,,n=alice,r=" + rest)
+
+
 def test_scram_credential_deleted_during_the_exchange_is_not_used() -> None:
     credentials, client = dict(CREDENTIALS), ScramClient(SHA_256, "alice", "secret")
     session = begin("SCRAM-SHA-256", SaslSession(create_verifier({}, credentials)))
