@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from enum import IntEnum
 from itertools import islice
 from typing import TypeVar
 
@@ -19,6 +20,8 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     full_delta,
 )
+from odradek.broker.security.acl import Acl, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS
 from odradek.protocol.uuids import format_uuid
@@ -152,11 +155,25 @@ def _describe_access_changes(previous: MetadataImage, delta: MetadataDelta, imag
         yield "quotas changed %s %s", (entity_text, quota_text or "(removed)")
     for (user, mechanism), _, credential in _diff(previous.access.credentials, image.access.credentials):
         action = "removed" if credential is None else "set"
-        yield f"credential {action} user=%s mechanism=%d", (user, mechanism)
+        name = next((each.name for each in SCRAM_MECHANISMS.values() if each.code == mechanism), mechanism)
+        yield f"credential {action} user=%s mechanism=%s", (user, name)
     for acl_id in delta.changed_acl_ids:
         old, new = previous.access.acls.get(acl_id), image.access.acls.get(acl_id)
-        if old != new:
-            yield ("acl removed %s", (old,)) if new is None else ("acl added %s", (new,))
+        if old != new and (acl := new or old) is not None:
+            yield "acl %s %s", ("removed" if new is None else "added", _format_acl(acl))
+
+
+def _format_acl(acl: Acl) -> str:
+    """Format an ACL with the field names of the audit log. The client's strings are escaped."""
+
+    def name(enum: type[IntEnum], code: int) -> str:
+        return next((member.name for member in enum if member == code), str(code))
+
+    return (
+        f"permission={name(AclPermissionType, acl.permission_type)} principal={acl.principal!r} host={acl.host!r} "
+        f"operation={name(AclOperation, acl.operation)} resource_type={name(ResourceType, acl.resource_type)} "
+        f"pattern_type={name(PatternType, acl.pattern_type)} resource={acl.resource_name!r}"
+    )
 
 
 def _diff(old: Mapping[K, V], new: Mapping[K, V]) -> Iterator[tuple[K, V | None, V | None]]:

@@ -110,14 +110,18 @@ def test_features_quotas_credentials_and_acls(harness: Harness) -> None:
     ) == [
         "feature changed feature=group.version level=0 previous_level=1",
         "quotas changed client-id=(default) user=ann producer_byte_rate=1024",
-        "credential set user=ann mechanism=1",
-        f"acl added {next(iter(harness.image.access.acls.values()))}",
+        "credential set user=ann mechanism=SCRAM-SHA-256",
+        "acl added permission=ALLOW principal='User:ann' host='*' operation=READ resource_type=TOPIC "
+        "pattern_type=LITERAL resource='t'",
     ]
     assert harness.commit(
         ClientQuotaRecord(entity=USER, key="producer_byte_rate", value=0.0, remove=True),
         RemoveUserScramCredentialRecord(name="ann", mechanism=1),
         RemoveAccessControlEntryRecord(id=A),
-    )[:2] == ["quotas changed client-id=(default) user=ann (removed)", "credential removed user=ann mechanism=1"]
+    )[:2] == [
+        "quotas changed client-id=(default) user=ann (removed)",
+        "credential removed user=ann mechanism=SCRAM-SHA-256",
+    ]
 
 
 def test_lines_per_delta_are_limited(harness: Harness) -> None:
