@@ -142,6 +142,8 @@ def validate_static_config(
         warnings.append(
             f"super.users includes User:ANONYMOUS, so anyone who can reach {', '.join(names)} has full access"
         )
+    if re.search(r",\s*User:", resolver.get("super.users") or ""):
+        warnings.append("super.users has a principal that contains ',User:'; separate principals with semicolons")
     if (factor := resolver.get("default.replication.factor")) > 1:
         warnings.append(
             f"default.replication.factor is {factor}, but there is only one broker, so topics cannot be created "

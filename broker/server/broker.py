@@ -34,6 +34,7 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, PARTITION_BYTES
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.server.components import (
     MaintenanceComponents,
     NetworkComponents,
@@ -421,6 +422,9 @@ class Broker:
             )
             for name, sasl in network.sasl.items()
         }
+        for name, sasl in network.sasl.items():
+            if not runtime.image().access.credentials and set(sasl.verifier.mechanisms) <= set(SCRAM_MECHANISMS):
+                logger.warning("no client can log in until a SCRAM user exists listener=%s", name)
         network.sasl.start(runtime.tasks)
         network.socket_server.open(
             create_dispatcher(routes),

@@ -250,10 +250,16 @@ def test_user_from_storage_format_can_log_in(broker_factory: BrokerFactory, tmp_
     arguments = ["-c", str(broker.properties_path), "-t", "5L6g3nShT-eMCtK--X86sw"]
     assert main(["storage", "format", *arguments, "--add-scram", "SCRAM-SHA-512=[name=admin,password=secret]"]) == 0
     broker.start()
+    assert "no client can log in" not in broker.log_text()
     with connect((broker.host, broker.port), "admin", "secret", "SCRAM-SHA-512") as client:
         assert [row.user for row in client.request("describe_user_scram_credentials", 0, users=None).results] == [
             "admin"
         ]
+
+
+def test_scram_listener_without_users_causes_a_warning(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory(sasl_properties({"unused": "x"}, "SCRAM-SHA-512"))
+    assert "no client can log in until a SCRAM user exists listener=PLAINTEXT" in broker.log_text()
 
 
 def test_default_mechanism_stops_startup_with_one_line(broker_factory: BrokerFactory) -> None:

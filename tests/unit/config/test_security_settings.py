@@ -59,6 +59,11 @@ def test_remote_anonymous_super_user_causes_a_warning(host: str, user: str, warn
     assert len(load_config(None, {}, [AUTHORIZER, f"super.users=User:{user}", *listeners]).warnings) == warning_count
 
 
+@pytest.mark.parametrize(("users", "warning_count"), [("User:a, User:b", 1), ("User:CN=a,O=b;User:c", 0)])
+def test_comma_between_super_users_causes_a_warning(users: str, warning_count: int) -> None:
+    assert len(load_config(None, {}, [AUTHORIZER, f"super.users={users}"]).warnings) == warning_count
+
+
 def resolve(directory: Path, text: str, *parameters: str) -> str:
     (directory / "secrets").write_text("a=from-file\nb=${env:NAME}\n")
     (directory / "password").write_text("from-directory\n")
