@@ -57,9 +57,10 @@ def load_keystore(config: Mapping[str, Any]) -> list[KeyEntry]:
         if store.type == "PEM":
             key_text, chain_text = store.inline or [store.read().decode("latin-1")] * 2
             return [KeyEntry(_parse_pem_key(key_text, key_password), _parse_pem_certificates(chain_text))]
+        data = store.read()
         if store.password is None:
             raise InvalidSslConfig("ssl.keystore.password is not set")
-        entries = _parse_binary_store(store.read(), store.password, key_password or store.password)[0]
+        entries = _parse_binary_store(data, store.password, key_password or store.password)[0]
         if not entries:
             raise InvalidSslConfig("it contains no private key")
         return entries
@@ -93,6 +94,7 @@ class _Store:
     """The validated settings of a keystore or truststore."""
 
     def __init__(self, config: Mapping[str, Any], prefix: str, inline_suffixes: tuple[str, ...]) -> None:
+        self._prefix = prefix
         self.type: str = (config.get(f"{prefix}.type") or "JKS").upper()
         self.location: str | None = config.get(f"{prefix}.location") or None
         self.password: str | None = config.get(f"{prefix}.password")
@@ -112,7 +114,10 @@ class _Store:
         if not stat.S_ISREG(os.stat(self.location or "").st_mode):  # opening a pipe could block forever
             raise InvalidSslConfig("it is not a regular file")
         with open(self.location or "", "rb") as file:
-            return file.read(MAX_STORE_BYTES)
+            data = file.read(MAX_STORE_BYTES)
+        if self.type != "PEM" and data.isascii() and b"-----BEGIN" in data:
+            raise InvalidSslConfig(f"it is a PEM file; set {self._prefix}.type=PEM")
+        return data
 
     @contextmanager
     def loading(self) -> Iterator[None]:

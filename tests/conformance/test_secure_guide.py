@@ -56,7 +56,7 @@ def test_secure_guide(tmp_path: Path, kcat: str):
         assert run(cli) == "order-1\n"
         run(librdkafka.replace("kcat", kcat))
         run(python, sys.executable)
-        assert "AUTHORIZATION_FAILED" in run(cli.replace("alice", "bob"), status=1)
+        assert "No permission to write to topic orders" in run(cli.replace("alice", "bob"), status=1)
 
     run(secrets)  # replaces the passwords, which locks out the administrator
     with serving(start_open):

@@ -151,7 +151,8 @@ def test_untrusted_broker_is_rejected(algorithm: str, secure_broker: SecureBroke
     login = secure_broker.login("PLAIN", "admin")
     login = login._replace(ca_file=CertificateAuthority("CN=other").write_certificate(tmp_path / "ca.pem"))
     options = login.cli_options({"ssl.endpoint.identification.algorithm": algorithm})
-    assert "cannot verify the certificate" in error_line(run("topics", "--list", *options))
+    line = error_line(run("topics", "--list", *options))
+    assert "cannot verify the certificate" in line and "check ssl.truststore.location" in line
 
 
 @pytest.mark.parametrize(
@@ -161,6 +162,8 @@ def test_untrusted_broker_is_rejected(algorithm: str, secure_broker: SecureBroke
         ("PLAINTEXT", {"security.protocol": "SASL_PLAINTEXT"}, "not a sasl listener"),
         ("SASL_SSL", {"security.protocol": "SSL"}, "may require sasl"),
         ("SSL", {"security.protocol": "SSL"}, "certificate"),
+        ("SSL", {"security.protocol": "SSL", "ssl.enabled.protocols": "TLSv1.2"}, "require a client certificate"),
+        ("SASL_SSL", {"ssl.truststore.type": "JKS"}, "set ssl.truststore.type=pem"),
         ("SASL_PLAINTEXT", {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256"}, "ms: plain"),
         ("SASL_SSL", {"security.protocol": "TLS"}, "invalid security.protocol"),
         ("SASL_SSL", {"sasl.mechanism": "GSSAPI"}, "not supported"),

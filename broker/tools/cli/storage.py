@@ -89,7 +89,10 @@ def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
     fs = PosixFileSystem()
     if credentials and fs.exists(config.metadata_log_dir) and read_meta_properties(fs, config.metadata_log_dir):
         if not options.ignore_formatted:
-            raise CommandError(f"Metadata directory {config.metadata_log_dir} is already formatted.")
+            raise CommandError(
+                f"Metadata directory {config.metadata_log_dir} is already formatted. "
+                "Add users to an existing cluster with `odradek configs`."
+            )
         print("odradek: warning: --add-scram is ignored: the metadata directory is already formatted", file=sys.stderr)
         credentials = []
     meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}

@@ -159,10 +159,16 @@ class BrokerConnection:
         With TLS 1.3, the alert that rejects a client certificate arrives only after the handshake.
         """
         if verify_message := getattr(error, "verify_message", None):
-            raise AuthenticationError(f"cannot verify the certificate of {self.address}: {verify_message}") from error
-        if "ALERT" in (getattr(error, "reason", None) or ""):
+            hint = (
+                " (check ssl.truststore.location)" if "issuer" in verify_message or "signed" in verify_message else ""
+            )
             raise AuthenticationError(
-                f"{self.address} rejected the TLS handshake: {_format_os_error(error)}"
+                f"cannot verify the certificate of {self.address}: {verify_message}{hint}"
+            ) from error
+        if "ALERT" in (reason := getattr(error, "reason", None) or ""):
+            hint = " (the listener may require a client certificate)" if reason.endswith("HANDSHAKE_FAILURE") else ""
+            raise AuthenticationError(
+                f"{self.address} rejected the TLS handshake: {_format_os_error(error)}{hint}"
             ) from error
 
     def _authenticate(self, login: SaslLogin) -> None:

@@ -433,6 +433,9 @@ class TopicProducer:
         response = self._client.request_with_retries(
             InitProducerIdRequest(transactional_id=None, transaction_timeout_ms=-1)
         )
+        if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # Write on any topic would have sufficed
+            message = f"No permission to write to topic {self._topic}. (CLUSTER_AUTHORIZATION_FAILED)"
+            raise ResponseError(response.error_code, message)
         raise_for_error(response.error_code)
         return response.producer_id, response.producer_epoch
 

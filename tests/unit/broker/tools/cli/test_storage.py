@@ -89,6 +89,7 @@ def test_add_scram_stores_credentials_only_in_a_new_directory(
     assert main([*command, "--add-scram", first, "-S", second]) == 0
     assert stored() == [("alice", 2, stored_key, 8192), ("bob", 2, stored_key, 8192)]
     assert main([*command, "-S", "SCRAM-SHA-256=[name=eve,password=x]"]) == 1
+    assert "with `odradek configs`" in capsys.readouterr().err
     assert main([*command, "-g", "-S", "SCRAM-SHA-256=[name=eve,password=x]"]) == 0
     assert "--add-scram is ignored" in capsys.readouterr().err
     assert len(stored()) == 2
