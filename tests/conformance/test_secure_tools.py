@@ -128,6 +128,12 @@ def test_special_characters_in_credentials(mechanism: str, secure_broker: Secure
         cli.run("cluster", "cluster-id", *secure_broker.login(mechanism, user).cli_options())
 
 
+def test_empty_scram_password_is_rejected(secure_broker: SecureBroker, run: Runner, unique: str):
+    admin = secure_broker.login("PLAIN", "admin").cli_options()
+    result = run("configs", "--alter", "--user", unique, "--add-config", "SCRAM-SHA-512=[password=]", *admin)
+    assert "password must not be empty" in error_line(result)
+
+
 def test_pkcs12_stores(secure_broker: SecureBroker, tmp_path: Path):
     admin, store = secure_broker.authority.issue_client("CN=admin"), tmp_path / "store.p12"
     encryption = BestAvailableEncryption(b"store-secret")

@@ -83,6 +83,8 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
     match = CREDENTIAL_PATTERN.fullmatch(text)
     if match is None:
         raise CommandError(f"Invalid credential property {mechanism}: expected [iterations=4096,password=…]")
+    if not match[2]:  # the broker receives only a hash, so it cannot check this
+        raise CommandError(f"The {mechanism} password must not be empty")
     iterations = MIN_ITERATIONS if match[1] in (None, "", "-1") else int(match[1])
     if iterations < MIN_ITERATIONS:
         raise CommandError(
