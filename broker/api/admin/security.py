@@ -145,8 +145,10 @@ class ScramCredentialsApi:
                 size=len(deletions) + len(upsertions),
             )
         except MetadataError as exc:
-            users = dict.fromkeys([user for user, _ in deletions] + [entry.user for entry in upsertions])
-            results = await collect(AlterCredentialResult(user, exc.detached()) for user in users)
+            error = exc.detached()
+            users = {user: None async for user, _ in sliced(deletions)}
+            users |= {entry.user: None async for entry in sliced(upsertions)}
+            results = lazy_map(lambda user: AlterCredentialResult(user, error), users)
         return AlterUserScramCredentialsResponse(
             results=lazy_map(lambda result: _build_alter_credentials_result(result, context), results)
         )

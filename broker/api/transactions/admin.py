@@ -111,13 +111,20 @@ class TransactionAdminApi:
         if context.authorizer is None:
             return DescribeTransactionsResponse(transaction_states=lazy_map(self._describe, ids))
         states = {key: await self._describe_if_authorized(key, context) async for key in sliced(dict.fromkeys(ids))}
-        return DescribeTransactionsResponse(transaction_states=lazy_map(states.__getitem__, ids))
 
-    async def _describe_if_authorized(self, transactional_id: str, context: RequestContext) -> TransactionState:
+        def build(key: str) -> TransactionState:
+            state = states[key]
+            return TransactionState(transactional_id=key, error_code=state) if isinstance(state, int) else state
+
+        return DescribeTransactionsResponse(transaction_states=lazy_map(build, ids))
+
+    async def _describe_if_authorized(self, transactional_id: str, context: RequestContext) -> TransactionState | int:
+        """Return the state, or only an error code, which takes less memory for many unknown or denied ids."""
         if not context.is_authorized(TRANSACTIONAL_ID_DESCRIBE, transactional_id):
-            code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            return TransactionState(transactional_id=transactional_id, error_code=code)
+            return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         state = self._describe(transactional_id)
+        if state.error_code:
+            return state.error_code
         state.topics = [
             t async for t in sliced(state.topics) if context.is_authorized(TOPIC_DESCRIBE, t.topic, audit=False)
         ]
