@@ -9,7 +9,6 @@ import base64
 import os
 import re
 import stat
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -159,7 +158,7 @@ def _parse_pem_key(text: str, password: str | None) -> PrivateKeyTypes:
     if password is None:
         raise InvalidSslConfig("the key is encrypted, but ssl.key.password is not set")
     if "Proc-Type:" in block[2]:  # OpenSSL's traditional format
-        return load_pem_private_key(block[0].encode(), password.encode())
+        return load_pem_private_key(block[0].encode(), password.encode(), unsafe_skip_rsa_key_validation=True)
     return _parse_der_key(base64.b64decode(block[2]), password.encode())
 
 
@@ -199,17 +198,19 @@ def _parse_jks(data: bytes, password: str | None, key_password: str | None) -> t
 
 
 def _parse_pkcs12(data: bytes, password: str | None) -> tuple[list[KeyEntry], list[Certificate]]:
-    from cryptography.hazmat.primitives.serialization.pkcs12 import load_pkcs12
+    from cryptography.x509 import load_der_x509_certificate
 
-    warnings.filterwarnings("ignore", "PKCS#12 bundle could not be parsed as DER")
-    store = load_pkcs12(data, password.encode() if password else None)
-    others = [each.certificate for each in store.additional_certs]
-    if store.key is None or store.cert is None:
+    from odradek.broker.security.pkcs12 import decode_pkcs12
+
+    key, certificate, encoded = decode_pkcs12(data, password)
+    aliases = [(load_der_x509_certificate(each), alias) for each, alias in encoded]
+    others = [each for each, _ in aliases]
+    if key is None or certificate is None:
         return [], others
-    chain = [store.cert.certificate]
+    chain = [load_der_x509_certificate(certificate)]
     while issuers := [each for each in others if each.subject == chain[-1].issuer and each not in chain]:
         chain.append(issuers[0])
     # The library does not expose Java's trust attribute, so use the alias. A certificate that is only part of the chain
     # has none, or its distinguished name.
-    trusted = [each.certificate for each in store.additional_certs if b"=" not in (each.friendly_name or b"=")]
-    return [KeyEntry(store.key, chain)], [chain[0], *trusted]
+    trusted = [each for each, alias in aliases if b"=" not in (alias or b"=")]
+    return [KeyEntry(_parse_der_key(key, None), chain)], [chain[0], *trusted]
