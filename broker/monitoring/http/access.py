@@ -114,6 +114,8 @@ class HttpAccessControl:
                 async with self._password_lock:
                     principal = await self._try_each_listener(lambda each: each.verify_password(user, password))
             elif mechanism == BEARER:
+                if value.endswith("."):  # a listener that accepts these may be less exposed than this server
+                    raise AuthenticationError("the token is unsigned")
                 principal = await self._try_each_listener(lambda each: each.verify_token(value), OAUTHBEARER)
             else:
                 assert peer.certificate is not None

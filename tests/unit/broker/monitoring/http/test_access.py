@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+import jwt
 import pytest
 
 from odradek.broker.monitoring.http.access import MAX_PENDING_LOGINS, MAX_PENDING_LOGINS_PER_HOST, HttpAccessControl
 from odradek.broker.monitoring.http.server import HttpError, HttpPeer
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.credentials import CredentialVerifier
+from odradek.broker.security.oauth import UnsecuredJwtValidator
 from odradek.config.views import HttpSecurityConfig
 from tests.support.http_client import basic
 
@@ -126,3 +128,18 @@ async def test_failed_logins_are_delayed_and_limited() -> None:
     assert all(attempt.cancel() for attempt in attempts), "the responses are still delayed"
     await asyncio.wait(attempts)
     assert await harness.admit(ANN, REMOTE) == "User:ann"
+
+
+async def test_unsigned_token_is_rejected_although_a_listener_accepts_it() -> None:
+    harness = Harness()
+    verifier = CredentialVerifier(
+        mechanisms=("OAUTHBEARER",),
+        plain_passwords={},
+        get_scram_credentials=dict,
+        token_validator=UnsecuredJwtValidator(subject_claim="sub", scope_claim="", required_scopes=[], clock_skew_s=0),
+        run_in_executor=run_inline,
+    )
+    harness.verifiers.append(verifier)
+    token = jwt.encode({"sub": "admin", "exp": 2**32}, None, "none")
+    assert (await verifier.verify_token(token)).user == "admin"
+    assert await harness.admit(f"Bearer {token}") == 401
