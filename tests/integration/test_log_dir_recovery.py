@@ -178,7 +178,8 @@ def test_second_process_fails_on_locked_directory(broker: BrokerProcess, broker_
     second: BrokerProcess = broker_factory(start=False)
     second.data_directory = broker.data_directory
     second.properties["log.dirs"] = str(broker.data_directory)
-    before = sorted((file.name, file.stat().st_size) for file in broker.data_directory.iterdir())
+    # The shared broker may remove the directories of other tests' deleted topics at any time.
+    names = {file.name for file in broker.data_directory.iterdir() if not file.name.endswith(("-delete", ".tmp"))}
     started = time.monotonic()
     second.launch()
     assert second.wait(timeout_s=15) != 0
@@ -189,7 +190,6 @@ def test_second_process_fails_on_locked_directory(broker: BrokerProcess, broker_
         broker.kill()  # the second controller wrote to the shared metadata log before failing on the lock
         return
     check_health(broker)
-    names = {name for name, _ in before}
     assert names <= {file.name for file in broker.data_directory.iterdir()}
 
 
