@@ -33,6 +33,7 @@ MAX_FILTER_MATCHES = 1_000_000
 """Limits for one DeleteAcls request, whose cost is the product of its filters and the existing ACLs."""
 
 ANY = 1
+MAX_OPERATION_CODE = max(AclOperation)
 
 
 class AclFilter(NamedTuple):
@@ -144,7 +145,7 @@ def _check_filter(acl_filter: AclFilter) -> None:
     ):
         raise InvalidRequest("Unknown patternFilter.")
     if (
-        not ANY <= acl_filter.operation <= max(AclOperation)
+        not ANY <= acl_filter.operation <= MAX_OPERATION_CODE
         or acl_filter.permission_type not in AclPermissionType.__members__.values()
     ):
         raise InvalidRequest("Unknown entryFilter.")
@@ -184,7 +185,7 @@ def _validate_new_acl(acl: Acl) -> None:
         raise InvalidRequest(f"Invalid resourceType {acl.resource_type}")
     if acl.pattern_type not in (PatternType.LITERAL, PatternType.PREFIXED):
         raise InvalidRequest(f"Invalid patternType {acl.pattern_type}")
-    if not ANY < acl.operation <= max(AclOperation):
+    if not ANY < acl.operation <= MAX_OPERATION_CODE:
         raise InvalidRequest(f"Invalid operation {acl.operation}")
     if acl.permission_type not in (AclPermissionType.DENY, AclPermissionType.ALLOW):
         raise InvalidRequest(f"Invalid permissionType {acl.permission_type}")
