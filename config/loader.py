@@ -161,7 +161,7 @@ def _find_anonymous_super_user_listeners(resolver: ConfigResolver, network: Netw
         listener.name
         for listener in (*network.listeners, *network.controller_listeners)
         if listener.host not in ("localhost", "127.0.0.1", "::1")
-        and not listener.protocol.startswith("SASL_")
+        and not listener.uses_sasl
         and (listener.protocol != "SSL" or resolver.get_for_listener("ssl.client.auth", listener.name) != "required")
     ]
 

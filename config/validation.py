@@ -585,7 +585,7 @@ def check_sasl_keys_are_static(names: Iterable[str], resolver: ConfigResolver) -
     """
     if sasl_names := [name for name in names if (key := find_broker_key(name)) and key.name in SASL_KEYS]:
         broker, controller = parse_listeners(ConfigResolver(resolver.static), lambda: LOOPBACK_NAME)
-        if any(listener.protocol.startswith("SASL_") for listener in broker + controller):
+        if any(listener.uses_sasl for listener in broker + controller):
             raise InvalidConfig(f"SASL listeners use only the static config: {_format_names(sasl_names)}")
 
 

@@ -195,6 +195,11 @@ class ListenerConfig(NamedTuple):
         """Whether the protocol is SSL or SASL_SSL."""
         return self.protocol.endswith("SSL")
 
+    @property
+    def uses_sasl(self) -> bool:
+        """Whether the protocol is SASL_PLAINTEXT or SASL_SSL."""
+        return self.protocol.startswith("SASL_")
+
 
 class ListenerLimits(NamedTuple):
     """Per-listener limits on open connections and on new connections per second."""

@@ -118,7 +118,7 @@ def build_controller_handler_table(
         routes[route.api_key] = replace(
             route,
             handler=partial(route.handler, logger_permission=CLUSTER_ACTION),  # type: ignore[call-arg]
-            permissions=(*(route.permissions or ()), CLUSTER_ACTION),
+            permissions=(*route.permissions, CLUSTER_ACTION),
         )
     routes.update(
         build_handler_table((ControllerDescribeClusterApi(image, node_id), ApiVersionsApi(lambda: routes, image)))

@@ -191,7 +191,7 @@ class SocketServer:
                 dict.fromkeys((listener.name for listener in self.controller_listeners), controller_resources)
             )
         for sock, listener in self._listening_sockets:
-            if listener.protocol.startswith("SASL_"):
+            if listener.uses_sasl:
                 policy = (logins or {})[listener.name]
                 self._logins[listener.name] = (
                     policy,

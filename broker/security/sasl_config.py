@@ -104,7 +104,7 @@ class SaslListeners(Mapping[str, SaslListener]):
         self._key_sets: dict[str, JwksCache] = {}  # by listener
         self._listeners: dict[str, SaslListener] = {}
         for listener in listeners:
-            if listener.protocol.startswith("SASL_"):
+            if listener.uses_sasl:
                 try:
                     self._listeners[listener.name] = self._build_listener(listener.name)
                 except InvalidConfig as error:

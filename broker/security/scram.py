@@ -84,6 +84,7 @@ SCRAM_MECHANISMS = {
     mechanism.name: mechanism
     for mechanism in (ScramMechanism("SCRAM-SHA-256", 1, "sha256"), ScramMechanism("SCRAM-SHA-512", 2, "sha512"))
 }
+SCRAM_MECHANISMS_BY_CODE = {mechanism.code: mechanism for mechanism in SCRAM_MECHANISMS.values()}
 
 
 def create_nonce() -> str:

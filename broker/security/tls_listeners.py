@@ -11,6 +11,7 @@ import logging
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -124,7 +125,7 @@ class TlsListeners(dict[str, TlsListener]):
     def _install(self, name: str, loaded: TlsListener) -> None:
         if loaded is not self.get(name):
             self[name] = loaded
-            expiry = min(certificate.not_valid_after_utc for certificate in loaded.context.certificates).isoformat()
+            expiry = datetime.fromtimestamp(loaded.certificate_expiry_ms / 1000, UTC).isoformat()
             logger.info(
                 "loaded certificates listener=%s subject=%r expiry=%s", name, loaded.certificate_subject, expiry
             )

@@ -16,6 +16,7 @@ from statistics import median, quantiles
 from typing import NamedTuple
 
 from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from tests.bench.kafka import generators, process, saturation
 from tests.bench.kafka.brokers import KAFKA, ODRADEK, Broker, create_broker
 from tests.bench.kafka.generators import LOADGEN, RDKAFKA, RECORDS, Generator
@@ -29,7 +30,7 @@ KAFKA_WARM_UP_S = 8.0
 ACL_COUNT = 10_000
 HANDSHAKES = 1_000
 PROPERTIES = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms": "100"}
-AUTHORIZER = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer"}
+AUTHORIZER = {"authorizer.class.name": STANDARD_AUTHORIZER}
 
 
 class Workload(NamedTuple):

@@ -29,10 +29,8 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.security.scram import MAX_ITERATIONS, MIN_ITERATIONS, SCRAM_MECHANISMS
+from odradek.broker.security.scram import MAX_ITERATIONS, MIN_ITERATIONS, SCRAM_MECHANISMS_BY_CODE
 from odradek.protocol.stored.cluster import RemoveUserScramCredentialRecord, UserScramCredentialRecord
-
-_MECHANISMS_BY_CODE = {mechanism.code: mechanism for mechanism in SCRAM_MECHANISMS.values()}
 
 MIN_SCRAM_METADATA_VERSION = 11
 """The first `metadata.version` that supports SCRAM records."""
@@ -148,7 +146,7 @@ def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
         raise UnacceptableCredential("Too few iterations")
     if upsertion.iterations > MAX_ITERATIONS:
         raise UnacceptableCredential("Too many iterations")
-    mechanism = _MECHANISMS_BY_CODE[upsertion.mechanism]
+    mechanism = SCRAM_MECHANISMS_BY_CODE[upsertion.mechanism]
     credential = mechanism.derive_credential(upsertion.salted_password, upsertion.salt, upsertion.iterations)
     return credential_record((upsertion.user, upsertion.mechanism), credential)
 
@@ -156,5 +154,5 @@ def _build_upsertion_record(upsertion: Upsertion) -> UserScramCredentialRecord:
 def _check_user_and_mechanism(user: str, mechanism: int) -> None:
     if not user:
         raise UnacceptableCredential("Username must not be empty")
-    if mechanism not in _MECHANISMS_BY_CODE:
+    if mechanism not in SCRAM_MECHANISMS_BY_CODE:
         raise UnsupportedMechanism("Unknown SCRAM mechanism")
