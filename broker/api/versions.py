@@ -33,7 +33,7 @@ FIRST_VERSION_WITH_SOFTWARE_INFO = 3
 FIRST_VERSION_WITH_FEATURE_LEVEL_ZERO = 4
 """Older Java clients cannot read a supported feature whose lowest level is 0."""
 MAX_SOFTWARE_INFO_LENGTH = 2048
-"""What a connection keeps, even before login. It is longer than any value that a telemetry subscription can match."""
+"""Limit on the stored software name and version. It exceeds any value that a telemetry subscription can match."""
 
 _SOFTWARE_INFO_PATTERN = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 

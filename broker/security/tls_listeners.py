@@ -34,7 +34,7 @@ _RECONFIGURABLE_PREFIXES = ("ssl.keystore.", "ssl.truststore.", "ssl.key.passwor
 
 @dataclass(frozen=True)
 class TlsListener:
-    """What a listener needs for a handshake.
+    """A listener's TLS context and principal mapper, and the settings from which they were loaded.
 
     Attributes:
         context: The context for new connections.

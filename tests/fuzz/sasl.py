@@ -27,7 +27,7 @@ _FRAME_INTERVAL_MS = 600
 class _Login(NamedTuple):
     tokens: list[bytes]
     evidence: list[bytes]
-    """What a client must have sent to log in. Base64 lacks its last characters, which have several encodings."""
+    """Byte strings that every successful login contains. Base64 values omit their ambiguous last characters."""
 
 
 class _KeySet:
