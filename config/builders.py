@@ -199,7 +199,7 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         telemetry_max_bytes=get("telemetry.max.bytes"),
         http_listener=_parse_http_listener(get("odradek.http.listener")),
         logger_levels=_parse_logger_levels(get("odradek.logger.levels")),
-        http_status_page=get("odradek.http.status.page"),
+        is_console_enabled=get("odradek.http.status.page"),
         shutdown_timeout_ms=get("odradek.shutdown.timeout.ms"),
         initial_topics=get("odradek.create.topics"),
     )

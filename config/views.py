@@ -357,7 +357,7 @@ class BrokerConfig(NamedTuple):
     http_listener: tuple[str, int] | None = ("127.0.0.1", 9404)
     logger_levels: tuple[tuple[str, str], ...] = ()
     """(logger name, uppercase level) pairs applied at startup."""
-    http_status_page: bool = True
+    is_console_enabled: bool = True
     shutdown_timeout_ms: int = 20_000
     initial_topics: str = ""
 

@@ -153,7 +153,7 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
             brokers.extend(start_broker(node_id, options, password, arguments) for node_id in (1, 2, 3))
         if wait_until_ready(brokers, signals):
             for broker, port in zip(brokers, options.http_ports, strict=True):
-                log("cluster", f"{broker.name}: pid {broker.process.pid}, status page http://{HOST}:{port}/")
+                log("cluster", f"{broker.name}: pid {broker.process.pid}, console http://{HOST}:{port}/")
             log("cluster", "bootstrap servers: " + ",".join(f"{HOST}:{port}" for port in options.ports))
             log("cluster", "press Ctrl-C to stop")
         while not signals:

@@ -1,1 +1,1 @@
-"""Monitoring: the HTTP listener, Prometheus metrics, consumer lag and the status page."""
+"""Monitoring: the HTTP listener, Prometheus metrics, consumer lag and the console."""

@@ -1,4 +1,4 @@
-"""The state of a cluster member, for the metrics, the status page and `/healthz`. Imported only in cluster mode."""
+"""The state of a cluster member, for the metrics, the console and `/healthz`. Imported only in cluster mode."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The broker components and recent history that the metrics and the status page read."""
+"""The broker components and recent history that the metrics and the console read."""
 
 from __future__ import annotations
 

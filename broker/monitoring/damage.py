@@ -1,4 +1,4 @@
-"""Lists the partitions that need `odradek repair`, for the metrics, the status page and `/healthz`."""
+"""Lists the partitions that need `odradek repair`, for the metrics, the console and `/healthz`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state of the remote tier, for the metrics, the status page and `/healthz`. Imported only if there is one.
+"""The state of the remote tier, for the metrics, the console and `/healthz`. Imported only if there is one.
 
 Nothing here reads a disk or iterates over the readable remote segments.
 """

@@ -1,6 +1,6 @@
-"""Recent traffic history for the status page, sampled from existing counters every few seconds.
+"""Recent traffic history for the console, sampled from existing counters every few seconds.
 
-The status page modules are imported only when a page is first requested, but the sampler runs from startup so that this
+The console modules are imported only when a page is first requested, but the sampler runs from startup so that this
 first page already has a history. The sampler scans the topics in chunks to avoid blocking the event loop, and keeps
 state only for topics that have had traffic.
 """

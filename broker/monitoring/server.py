@@ -9,6 +9,7 @@ from functools import partial
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.console import lazy
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpGate, HttpServer
@@ -17,7 +18,6 @@ from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
 from odradek.broker.monitoring.metrics.sources import is_enabled
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
-from odradek.broker.monitoring.status import lazy
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
@@ -32,9 +32,9 @@ class MonitoringServer:
     Args:
         components: The broker components to report on.
         executors: Executors for rendering, compression, lazy imports and timestamp lookups.
-        scheduler: Runs the status page's periodic traffic sampling.
+        scheduler: Runs the console's periodic traffic sampling.
         metrics_config: Returns the current metrics config; called on every scrape.
-        gc_guard: Defers garbage collection during a scrape or status page request.
+        gc_guard: Defers garbage collection during a scrape or console request.
         gate: Provides TLS and logins; None if the broker uses no security feature.
     """
 
@@ -50,7 +50,7 @@ class MonitoringServer:
         self._components = components
         self._scheduler = scheduler
         self._gc_guard = gc_guard
-        self._status_page_enabled = components.config.http_status_page
+        self._is_console_enabled = components.config.is_console_enabled
         run_in_executor = partial(executors.run_io, HTTP_EXECUTOR)
         self._metrics_config = metrics_config
         self._lag_monitor = LagMonitor(
@@ -65,9 +65,9 @@ class MonitoringServer:
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
         routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
-        if self._status_page_enabled:
-            routes = {**lazy.LazyStatusPages(components, run_in_executor, gc_guard).routes(), **routes}
-        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._status_page_enabled else NOT_FOUND_HINT, gate)
+        if self._is_console_enabled:
+            routes = {**lazy.LazyConsolePages(components, run_in_executor, gc_guard).routes(), **routes}
+        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT, gate)
         self.port: int | None = None  # the bound port, set by open()
 
     async def open(self) -> None:
@@ -88,7 +88,7 @@ class MonitoringServer:
             code = error.errno or 0
             reason = os.strerror(code) if code > 0 else error.strerror or str(error)
             raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
-        if self._status_page_enabled:
+        if self._is_console_enabled:
             self._components.recent_logs.open()
             self._scheduler.schedule_periodic(
                 "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
@@ -114,7 +114,7 @@ class MonitoringServer:
 
     def _describe_problems(self) -> list[str]:
         problems = describe_storage_problems(self._components)
-        return ["See the status page or the broker log."] if problems and self._is_secured() else problems
+        return ["See the console or the broker log."] if problems and self._is_secured() else problems
 
     async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
         with self._gc_guard():

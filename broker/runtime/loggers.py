@@ -1,4 +1,4 @@
-"""Logging setup, dynamic log levels and a buffer of recent warnings for the status page.
+"""Logging setup, dynamic log levels and a buffer of recent warnings for the console.
 
 Levels use Kafka's Log4j names. Runtime changes are lost on restart. A logger without an explicit level inherits from
 its parent package. See Kafka's LoggingController.

@@ -1,4 +1,4 @@
-# A broker with TLS, SASL and ACLs on localhost:9092, and its status page on https://localhost:9404.
+# A broker with TLS, SASL and ACLs on localhost:9092, and its console on https://localhost:9404.
 #
 #   docker/secure/generate-secrets
 #   docker compose --file docker/secure/compose.yaml up --detach --wait

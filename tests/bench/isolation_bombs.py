@@ -50,7 +50,7 @@ def bombs(codec_name: str, run: Run) -> None:
                 _produce(run, CONNECTIONS, shape, bomb)
             with run.measure(f"{label}, rejected timestamps"):
                 _produce(run, 2, "strict", bomb)
-            with run.measure(f"{label}, {CONNECTIONS} timestamp searches, scheduled delivery and status page"):
+            with run.measure(f"{label}, {CONNECTIONS} timestamp searches, scheduled delivery and console"):
                 topics = [{"name": shape, "partitions": [{"partition_index": 0, "timestamp": -3}]}]
                 responses = _send_concurrently(run, CONNECTIONS, "list_offsets", 7, replica_id=-1, topics=topics)
                 assert all(response.topics[0].partitions[0].offset > 0 for response in responses)

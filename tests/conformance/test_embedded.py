@@ -263,7 +263,7 @@ def test_in_process_broker_preserves_process_state():
         send(broker, b"hello")
         assert snapshot_process_state() == before
     assert snapshot_process_state() == before
-    assert logging.getLogger("odradek").handlers == [], "the status page's log handler must be removed"
+    assert logging.getLogger("odradek").handlers == [], "the console's log handler must be removed"
 
 
 def test_in_process_monitoring_does_not_disable_gc(monkeypatch: pytest.MonkeyPatch):

@@ -1,4 +1,4 @@
-"""Secrets in the config never appear in logs, errors, DescribeConfigs, `odradek config`, metrics or status pages."""
+"""Secrets in the config never appear in logs, errors, DescribeConfigs, `odradek config`, metrics or consoles."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ def test_cleaner_process_compacts_and_flushes(broker_factory, macos: SimulatedMa
     assert broker.logged_errors() == []
 
 
-def test_metrics_status_page_and_verify(broker_factory, macos: SimulatedMacOS):
+def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
     broker = broker_factory({}, environment=macos.environment)
     produce(broker)
     metrics = broker.http_get("/metrics")

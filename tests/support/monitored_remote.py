@@ -1,4 +1,4 @@
-"""A monitor of the remote tier with a fake store and catalog, for tests of the metrics and the status page."""
+"""A monitor of the remote tier with a fake store and catalog, for tests of the metrics and the console."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real authorizer and audit log with fake listeners, for tests of the metrics and the status page."""
+"""A real authorizer and audit log with fake listeners, for tests of the metrics and the console."""
 
 from __future__ import annotations
 

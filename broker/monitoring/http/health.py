@@ -20,7 +20,7 @@ NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 def metrics_and_health_routes(
     scrape: ScrapeHandler, not_ready_reason: ReadinessCheck, find_problems: Callable[[], list[str]] = list
 ) -> HttpRoutes:
-    """Build the routes that are served even when the status page is disabled.
+    """Build the routes that are served even when the console is disabled.
 
     Args:
         scrape: Produces the `/metrics` response.

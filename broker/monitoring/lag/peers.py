@@ -1,6 +1,6 @@
 """The offsets of partitions that other brokers lead, for the lag of the groups that this broker coordinates.
 
-They are requested with ListOffsets when the metrics or the status page need them. No request returns the timestamp of
+They are requested with ListOffsets when the metrics or the console need them. No request returns the timestamp of
 an offset without its records, so lag in seconds is estimated only from the history of the end offsets.
 """
 

@@ -1,4 +1,4 @@
-"""The lag of share groups, which is read from the share coordinators for the metrics and the status page."""
+"""The lag of share groups, which is read from the share coordinators for the metrics and the console."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ class EmbeddedBroker:
 
     @property
     def http_url(self) -> str:
-        """The base URL of /metrics, /readyz and the status page, or "" if HTTP is disabled.
+        """The base URL of /metrics, /readyz and the console, or "" if HTTP is disabled.
 
         Raises:
             BrokerFailed: The broker has not been started, or has been stopped.

@@ -1,4 +1,4 @@
-"""Metrics and the status page describe a cluster of three brokers correctly."""
+"""Metrics and the console describe a cluster of three brokers correctly."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_lag_includes_partitions_of_other_brokers(cluster: Cluster, coordinator:
         assert f"broker {coordinator}" in response.read().decode()
 
 
-def test_status_page_shows_the_cluster(cluster: Cluster) -> None:
+def test_console_shows_the_cluster(cluster: Cluster) -> None:
     overview = status(cluster, 2)
     brokers = overview["cluster"]["brokers"]
     assert [(row["node_id"], row["state"]) for row in brokers] == [(1, "active"), (2, "active"), (3, "active")]

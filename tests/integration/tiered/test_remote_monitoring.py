@@ -1,4 +1,4 @@
-"""The metrics, the status page and the probes of a broker with tiered storage, when healthy and after faults."""
+"""The metrics, the console and the probes of a broker with tiered storage, when healthy and after faults."""
 
 from __future__ import annotations
 

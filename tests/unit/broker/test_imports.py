@@ -14,8 +14,8 @@ LAZY_MODULES = (
     "http.server",
     "email",
     "odradek.broker.monitoring.lag.collector",
-    # Loaded by the first status page request.
-    "odradek.broker.monitoring.status.pages",
+    # Loaded by the first console request.
+    "odradek.broker.monitoring.console.pages",
     "jinja2",
     "html",
     # Loaded only with TLS, SASL or an authorizer.

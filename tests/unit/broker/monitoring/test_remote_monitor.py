@@ -1,4 +1,4 @@
-"""The copy lag, the delete lag and the faults of the remote tier, in the metrics and on the status page."""
+"""The copy lag, the delete lag and the faults of the remote tier, in the metrics and on the console."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.monitoring.console.formatting import format_bytes
+from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.http.server import HttpRequest
-from odradek.broker.monitoring.status.formatting import format_bytes
-from odradek.broker.monitoring.status.readers.health import read_broker_summary
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
+from tests.support.console import StatusHarness
 from tests.support.metrics import build_metrics_harness
 from tests.support.monitored_remote import fake_remote_monitor
 from tests.support.monitored_security import FakeSecurity, create_acl
 from tests.support.partition_host import NOW_MS, PartitionHost
-from tests.support.status import StatusHarness
 
 KAFKA = "kafka_server_brokertopicmetrics_remote"
 BATCH = build_batch([(None, bytes(600))], timestamp=NOW_MS)
@@ -82,7 +82,7 @@ async def test_recheck_notices_the_end_of_an_outage(tmp_path: Path) -> None:
     await monitor.store.close()
 
 
-async def test_the_status_page_shows_remote_state_according_to_acls(tmp_path: Path) -> None:
+async def test_the_console_shows_remote_state_according_to_acls(tmp_path: Path) -> None:
     status = StatusHarness(tmp_path)
     status.context.remote = remote = fake_remote_monitor()
     status.context.security = security = FakeSecurity(status.host.clock.monotonic_ns)

@@ -1,4 +1,4 @@
-"""The buffer of recent warnings shown on the status page."""
+"""The buffer of recent warnings shown on the console."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""The console: reads broker state and renders it as HTML or JSON."""

@@ -1,0 +1,378 @@
+"""Immutable console data, read on the event loop and safe to sort and render on any thread.
+
+Field names are also the JSON keys. A rate is None until it has been measured. Fractions range from 0 to 1.
+
+Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
+in its timestamp. Records that are still hidden are called pending, and the first pending offset is the delivery
+watermark.
+"""
+
+from enum import Enum
+from typing import NamedTuple
+
+from odradek.broker.runtime.loggers import RecentLogEntry
+
+
+class HealthLevel(Enum):
+    """The severity of a health issue."""
+
+    OK = "ok"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Visibility(Enum):
+    """How much a user's ACLs allow beyond the topics and groups that the user may describe."""
+
+    RESOURCES = "resources"
+    """Nothing else."""
+    CLUSTER = "cluster"
+    """Broker-wide details, except those that can name or count other topics, groups or transactional ids."""
+    EVERYTHING = "everything"
+
+
+class HealthIssue(NamedTuple):
+    """An error or warning with a human-readable description."""
+
+    level: HealthLevel
+    message: str
+
+
+class BrokerInfo(NamedTuple):
+    """The broker's ids, version and uptime. `form` is the build type: "compiled" (with mypyc) or "pure" (Python).
+
+    The version, build type, listeners and uptime are empty for a user who may not describe the cluster.
+    """
+
+    node_id: int
+    cluster_id: str
+    version: str
+    form: str
+    listeners: tuple[str, ...]
+    uptime_seconds: float | None
+    now_ms: int
+    is_clustered: bool = False
+
+
+class BrokerHealth(NamedTuple):
+    """The broker's health. `phase` is the current startup or shutdown step, or "running"."""
+
+    phase: str
+    issues: tuple[HealthIssue, ...]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the broker is serving clients."""
+        return self.phase == "running"
+
+    @property
+    def level(self) -> HealthLevel:
+        """The highest severity among the issues."""
+        levels = {issue.level for issue in self.issues}
+        return next((level for level in (HealthLevel.ERROR, HealthLevel.WARNING) if level in levels), HealthLevel.OK)
+
+    @property
+    def headline(self) -> str:
+        """A short description of the broker's state."""
+        if self.is_ready:
+            return f"Running with {self.level.value}s" if self.issues else "Running"
+        if self.phase == "stopped":
+            return "Stopped"
+        return "Stopping" if self.phase.startswith("stop") else "Starting"
+
+
+class TimeSeries(NamedTuple):
+    """Recent per-second rates, oldest first and `interval_seconds` apart."""
+
+    name: str
+    unit: str
+    values: tuple[float, ...]
+    interval_seconds: float
+
+    @property
+    def latest(self) -> float | None:
+        """The most recent value, or None if there are no samples."""
+        return self.values[-1] if self.values else None
+
+    @property
+    def window_seconds(self) -> float:
+        """The time span that the samples cover."""
+        return len(self.values) * self.interval_seconds
+
+
+class TopicRow(NamedTuple):
+    """A topic, aggregated over its partitions. `records_in`, `bytes_in` and `bytes_out` are per-second rates."""
+
+    name: str
+    partition_count: int
+    offline_count: int
+    segment_count: int
+    size_bytes: int
+    record_count: int
+    """Sum of high watermark minus log start offset. Overcounts for compacted and transactional topics."""
+    records_in: float | None
+    bytes_in: float | None
+    bytes_out: float | None
+    pending_count: int | None = None
+    """The number of pending offsets, or None if no partition uses scheduled delivery."""
+    remote_size_bytes: int | None = None
+    """None if the topic is not tiered. `size_bytes` and `segment_count` cover only the local segments."""
+    copy_lag_bytes: int | None = None
+    elsewhere_count: int = 0
+    """The partitions that other brokers lead. Sizes, counts and rates exclude them."""
+
+
+class PartitionRow(NamedTuple):
+    """A partition. Fields read from the log are None if the partition is offline.
+
+    `log_dir` is empty if the partition is offline, and None if the user may not describe the cluster.
+    """
+
+    partition: int
+    leader: int | None
+    log_dir: str | None
+    log_start_offset: int | None = None
+    high_watermark: int | None = None
+    log_end_offset: int | None = None
+    segment_count: int | None = None
+    size_bytes: int | None = None
+    pending_count: int | None = None
+    next_due_ms: int | None = None
+    """When the first pending record is due to become visible, in epoch milliseconds."""
+    local_log_start_offset: int | None = None
+    """This and the following fields are None if the partition is not tiered."""
+    remote_size_bytes: int | None = None
+    copy_lag_bytes: int | None = None
+    """The size of the sealed segments that are not copied to the remote tier yet. None in a cluster."""
+    is_elsewhere: bool = False
+    """Whether another broker leads the partition, in which case this one has no log."""
+
+
+class GroupRow(NamedTuple):
+    """A group. `partition_count` and `lag` are totals over the partitions for which it has committed an offset."""
+
+    group_id: str
+    group_type: str
+    state: str
+    member_count: int
+    partition_count: int
+    lag: int
+
+
+class MemberRow(NamedTuple):
+    """A group member."""
+
+    member_id: str
+    instance_id: str | None
+    client_id: str
+    client_host: str
+    assignment: tuple[str, ...]
+    """One entry per topic, listing its partitions. Empty if the broker cannot parse the group's protocol."""
+
+
+class OffsetRow(NamedTuple):
+    """A group's committed offset. The end offset and lag are None unless the partition's leader has reported them."""
+
+    topic: str
+    partition: int
+    committed_offset: int
+    """For a share group, the start offset. Its rows have no end offset."""
+    end_offset: int | None
+    """The end offset visible to consumers: the high watermark, or the delivery watermark if that is lower."""
+    lag: int | None
+
+
+class LogDirRow(NamedTuple):
+    """A log directory.
+
+    `log_count` and `size_bytes` are None during startup and while the directory is offline. `total_bytes` and
+    `usable_bytes` are None until the disk space has been measured.
+    """
+
+    path: str
+    is_online: bool
+    is_cordoned: bool
+    offline_reason: str
+    log_count: int | None
+    size_bytes: int | None
+    total_bytes: int | None
+    usable_bytes: int | None
+
+
+class LogDirMoveRow(NamedTuple):
+    """A replica that is being moved between log directories (AlterReplicaLogDirs)."""
+
+    partition: str
+    source: str
+    destination: str
+    completed_bytes: int
+    remaining_bytes: int
+    bytes_per_second: float
+    remaining_seconds: float | None
+    last_error: str
+
+
+class BackgroundJobRow(NamedTuple):
+    """A background job. `progress` is the completed fraction of the current run, if known."""
+
+    name: str
+    state: str
+    detail: str
+    progress: float | None = None
+
+
+class DeliverySummary(NamedTuple):
+    """Totals over all partitions with scheduled delivery.
+
+    `mean_lateness_seconds` is the average time from when a batch was due until it was released to consumers.
+    """
+
+    partition_count: int
+    pending_partition_count: int
+    """The number of partitions with pending records."""
+    pending_count: int
+    next_due_ms: int | None
+    released_batch_count: int
+    """The number of pending batches that have become visible to consumers since startup."""
+    mean_lateness_seconds: float | None
+
+
+class Inventory(NamedTuple):
+    """All topics, groups and log directories. Sorting and pagination happen later, in an executor."""
+
+    topics: tuple[TopicRow, ...]
+    groups: tuple[GroupRow, ...]
+    groups_error: str
+    """The reason groups cannot be listed, or an empty string if they can."""
+    log_dirs: tuple[LogDirRow, ...]
+    scheduled_delivery: DeliverySummary | None = None
+    """None if no topic uses scheduled delivery."""
+
+
+class BrokerSummary(NamedTuple):
+    """The broker information and health shown on every page. `principal` is None unless the user has logged in."""
+
+    info: BrokerInfo
+    health: BrokerHealth
+    principal: str | None = None
+    visibility: Visibility = Visibility.EVERYTHING
+
+
+class ListenerRow(NamedTuple):
+    """A listener, the mechanisms with which its clients log in, and its certificate if it uses TLS."""
+
+    name: str
+    protocol: str
+    mechanisms: tuple[str, ...]
+    certificate_subject: str | None
+    certificate_expiry_ms: int | None
+
+
+class DenialRow(NamedTuple):
+    """An operation that the authorizer denied."""
+
+    time_ms: int
+    principal: str
+    host: str
+    operation: str
+    resource_type: str
+    resource_name: str
+
+
+class FailedLoginRow(NamedTuple):
+    """A failed login. `user` is the name that the client claimed, if it is known."""
+
+    time_ms: int
+    user: str
+    host: str
+    listener: str
+    mechanism: str
+    reason: str
+
+
+class SecuritySummary(NamedTuple):
+    """The security settings and recent events, newest first.
+
+    `acl_count` is None without an authorizer. The events are None unless the user may describe everything.
+    """
+
+    listeners: tuple[ListenerRow, ...]
+    acl_count: int | None
+    denials: tuple[DenialRow, ...] | None
+    failed_logins: tuple[FailedLoginRow, ...] | None
+
+
+class ObjectStoreRow(NamedTuple):
+    """The object store of the remote tier. It is available if the last request succeeded."""
+
+    url: str
+    is_available: bool
+    is_catalog_available: bool
+    cache_bytes: int
+
+
+class BrokerRow(NamedTuple):
+    """A registered broker, whose `state` is "active", "stopping" or "fenced"."""
+
+    node_id: int
+    state: str
+    listeners: tuple[str, ...]
+    rack: str | None
+    leader_count: int | None
+    """None unless the user may describe everything."""
+
+
+class ClusterSummary(NamedTuple):
+    """The brokers of a cluster, and this broker's read lease, write-ahead log (WAL) and checkpoints."""
+
+    brokers: tuple[BrokerRow, ...]
+    is_database_available: bool
+    has_lease: bool
+    wal_size_bytes: int
+    wal_max_bytes: int
+    is_wal_full: bool
+    checkpoint_age_seconds: float
+
+
+class Overview(NamedTuple):
+    """The data for the overview page.
+
+    `inventory` lists the topics, groups and log directories. `moves` lists the oldest log directory moves in progress,
+    and `move_count` counts all of them. `recent_logs` holds the broker's own recent log messages. Fields that the
+    user may not see keep their defaults.
+    """
+
+    broker: BrokerSummary
+    inventory: Inventory
+    traffic: tuple[TimeSeries, ...] = ()
+    connection_count: int | None = None
+    event_loop_utilization: float | None = None
+    """CPU utilization of the event loop thread over the last minute."""
+    moves: tuple[LogDirMoveRow, ...] = ()
+    move_count: int = 0
+    jobs: tuple[BackgroundJobRow, ...] = ()
+    recent_logs: tuple[RecentLogEntry, ...] = ()
+    security: SecuritySummary | None = None
+    """None if the broker uses no security feature."""
+    object_store: ObjectStoreRow | None = None
+    """None if there is no object store."""
+    cluster: ClusterSummary | None = None
+    """None on a single node."""
+
+
+class TopicDetail(NamedTuple):
+    """The data for a topic page."""
+
+    broker: BrokerSummary
+    name: str
+    partitions: tuple[PartitionRow, ...]
+
+
+class GroupDetail(NamedTuple):
+    """The data for a group page: a limited number of members and all committed offsets."""
+
+    broker: BrokerSummary
+    group: GroupRow
+    protocol: str
+    members: tuple[MemberRow, ...]
+    offsets: tuple[OffsetRow, ...]

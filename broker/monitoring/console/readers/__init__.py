@@ -1,0 +1,1 @@
+"""Builds the console's data from broker state. Long scans yield to the event loop every millisecond."""

@@ -1,1 +1,0 @@
-"""The status page: reads broker state and renders it as HTML or JSON."""

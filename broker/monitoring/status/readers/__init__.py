@@ -1,1 +1,0 @@
-"""Builds the status page's data from broker state. Long scans yield to the event loop every millisecond."""
