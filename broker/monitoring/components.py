@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -20,6 +20,8 @@ from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.history import LagHistory
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.sampler import TrafficSampler
 from odradek.broker.network.socket_server import SocketServer
@@ -129,6 +131,15 @@ class MonitoredComponents:
             self.partitions.topic_stats, self.stats, self.loop_monitor, self.clock.monotonic_ns
         )
         self.recent_logs = RecentLogHandler()
+        self.peer_offsets = None if self.cluster is None else self.cluster.peer_offsets
+        self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock)
+        # Computes the lag in records and seconds, regardless of ACLs. Set by the monitoring server.
+        self.read_lag: Callable[[], Awaitable[LagSnapshot]] = _read_no_lag
+
+    async def sample_lag(self) -> None:
+        """Add a sample to `lag_history`, unless the coordinators have not started."""
+        if (coordinators := self.get_coordinators()) is not None:
+            await self.lag_history.take_sample(coordinators.groups, coordinators.image)
 
     @property
     def uptime_seconds(self) -> float:
@@ -143,3 +154,7 @@ class MonitoredComponents:
             return self.describe_unavailability()
         progress = self.recovery.describe_progress()
         return f"{phase}: {progress}" if progress else phase
+
+
+async def _read_no_lag() -> LagSnapshot:
+    return LagSnapshot()

@@ -13,7 +13,9 @@ from odradek.broker.monitoring.console import lazy
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpGate, HttpServer
+from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.monitor import LagMonitor
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
 from odradek.broker.monitoring.metrics.sources import is_enabled
@@ -58,8 +60,9 @@ class MonitoringServer:
             executors,
             components.clock,
             components.remote_timestamps,
-            None if components.cluster is None else components.cluster.peer_offsets,
+            components.peer_offsets,
         )
+        components.read_lag = self._read_lag
         sources = broker_sources(components, self._lag_monitor)
         self._metrics = MetricsEndpoint(
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
@@ -93,6 +96,7 @@ class MonitoringServer:
             self._scheduler.schedule_periodic(
                 "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
             )
+            self._scheduler.schedule_periodic("lag samples", LAG_SAMPLE_INTERVAL_MS, self._components.sample_lag)
 
     async def close(self) -> None:
         """Stop listening and cancel requests in progress."""
@@ -118,9 +122,10 @@ class MonitoringServer:
 
     async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
         with self._gc_guard():
-            return await self._refresh_lag_and_scrape(accept, accept_encoding)
+            await self._read_lag()
+            return await self._metrics.scrape(accept, accept_encoding)
 
-    async def _refresh_lag_and_scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
+    async def _read_lag(self) -> LagSnapshot:
         coordinators = self._components.get_coordinators()
         if coordinators is not None:
             await self._lag_monitor.refresh(
@@ -129,4 +134,4 @@ class MonitoringServer:
                 include_oldest_timestamps=is_enabled(OLDEST_TIMESTAMP, self._metrics_config()),
                 coordinator=coordinators.groups,
             )
-        return await self._metrics.scrape(accept, accept_encoding)
+        return self._lag_monitor.latest

@@ -1,0 +1,202 @@
+"""The recent lag of each group, for the console's chart and diagnosis.
+
+Sampling starts with the broker, so that the first page view already has a history. It reads only offsets that are in
+memory, and in a cluster those of `PeerOffsets`. Lag is kept per topic, because a user may not describe every topic
+that a group consumes.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.storage.env.clock import Clock
+
+if TYPE_CHECKING:
+    from odradek.broker.monitoring.lag.peers import PeerOffsets
+
+LAG_SAMPLE_INTERVAL_MS = 10_000
+MAX_SAMPLES = 91
+"""Fifteen minutes of history."""
+MAX_SERIES = 10_000
+"""Limit on the (group, topic) pairs, each of which takes about 3 KB. Groups with members take priority."""
+MAX_PARTITIONS = 100_000
+"""No further series is sampled after this many committed offsets."""
+
+_Position = tuple[int, int, int | None]
+"""A partition's index, committed offset and lag."""
+
+
+class LagSample(NamedTuple):
+    """A group's lag in records, and the sum of its committed offsets, which is constant while it makes no progress."""
+
+    time_ms: int
+    lag: int
+    committed: int
+
+
+class Stall(NamedTuple):
+    """A committed offset with records after it, and the time of the first sample in which that was the case."""
+
+    offset: int
+    since_ms: int
+
+
+class TopicLagHistory:
+    """The samples of one group in one topic, oldest first.
+
+    Attributes:
+        stalled: The partitions that had a lag in the latest sample.
+    """
+
+    __slots__ = ("committed", "lags", "stalled")
+
+    def __init__(self) -> None:
+        # Floats, because clients can commit offsets whose sum exceeds 64 bits.
+        self.lags = array("d")
+        self.committed = array("d")
+        self.stalled: dict[int, Stall] = {}
+
+    def add_sample(self, positions: Iterable[_Position], now_ms: int) -> None:
+        """Add a sample of the given partitions."""
+        total_lag = committed = 0
+        stalled = {}
+        for index, offset, lag in positions:
+            committed += offset
+            if lag is not None and lag > 0:
+                total_lag += lag
+                stall = self.stalled.get(index)
+                stalled[index] = stall if stall is not None and stall.offset == offset else Stall(offset, now_ms)
+        self.stalled = stalled
+        self.lags.append(total_lag)
+        self.committed.append(committed)
+        del self.lags[:-MAX_SAMPLES], self.committed[:-MAX_SAMPLES]
+
+
+class _GroupHistory:
+    """Each topic has one sample for each of the last entries of `times_ms`."""
+
+    __slots__ = ("times_ms", "topics")
+
+    def __init__(self) -> None:
+        self.times_ms = array("q")
+        self.topics: dict[str, TopicLagHistory] = {}
+
+    def add_sample(self, positions: Mapping[str, list[_Position]], now_ms: int) -> None:
+        self.times_ms.append(now_ms)
+        del self.times_ms[:-MAX_SAMPLES]
+        self.topics = {topic: self.topics.get(topic) or TopicLagHistory() for topic in positions}
+        for topic, history in self.topics.items():
+            history.add_sample(positions[topic], now_ms)
+
+
+class EndOffsets:
+    """Looks up the end offsets that lag is measured against, each at most once.
+
+    Args:
+        partitions: The partitions hosted on this broker.
+        peers: The offsets of partitions that other brokers lead. None on a single node.
+    """
+
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets | None) -> None:
+        self._partitions = partitions
+        self._peers = peers
+        self._by_topic: dict[str, dict[int, int | None]] = {}
+
+    def compute_lags(self, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
+        """Return the index, committed offset and lag of each partition. The lag is None if no leader has reported."""
+        end_offsets = self._by_topic.setdefault(topic, {})
+        positions = []
+        for index, commit in commits.items():
+            end_offset = end_offsets.get(index)
+            if end_offset is None or end_offset < commit.offset:  # the commit may be newer than the lookup
+                end_offset = end_offsets[index] = self._find(topic, index)
+            lag = None if end_offset is None else end_offset - commit.offset
+            if lag is not None and lag < 0 and self._partitions.find((topic, index)) is None:
+                lag = 0  # a peer's end offset is cached
+            positions.append((index, commit.offset, lag))
+        return positions
+
+    def _find(self, topic: str, index: int) -> int | None:
+        if (partition := self._partitions.find((topic, index))) is not None:
+            return partition.log.consumable_end_offset if partition.is_leader else None
+        peer = None if self._peers is None else self._peers.partitions.get((topic, index))
+        return None if peer is None else peer.end_offset
+
+
+class LagHistory:
+    """Keeps the lag samples of the groups that this broker coordinates.
+
+    Args:
+        partitions: The partitions hosted on this broker.
+        peers: The offsets of partitions that other brokers lead. None on a single node.
+        clock: Source of wall clock and monotonic time.
+    """
+
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets | None, clock: Clock) -> None:
+        self._partitions = partitions
+        self._peers = peers
+        self._clock = clock
+        self._groups: dict[str, _GroupHistory] = {}
+
+    def group_ids(self) -> list[str]:
+        """Return the groups that have samples."""
+        return list(self._groups)
+
+    def topics(self, group_id: str) -> Mapping[str, TopicLagHistory]:
+        """Return a group's history by topic, which the caller must not modify."""
+        return self._groups[group_id].topics if group_id in self._groups else {}
+
+    def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
+        """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""
+        series = [history for topic, history in self.topics(group_id).items() if is_visible(topic)]
+        count = max((len(history.lags) for history in series), default=0)
+        lags, committed = [0.0] * count, [0.0] * count
+        for history in series:
+            for position, (lag, offset) in enumerate(
+                zip(history.lags, history.committed, strict=True), count - len(history.lags)
+            ):
+                lags[position] += lag
+                committed[position] += offset
+        times_ms = self._groups[group_id].times_ms[-count:] if count else ()
+        return list(map(LagSample, times_ms, map(int, lags), map(int, committed)))
+
+    async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage) -> None:
+        """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
+        shards = coordinator.shards()
+        groups = [(shard, group) for shard in shards for group in shard.all_groups()]
+        if groups and self._peers is not None:
+            await self._peers.refresh(image, shards)
+        share_positions: dict[str, dict[str, list[_Position]]] = {}
+        if share_groups := [group for _, group in groups if group.group_type == "share"]:
+            from odradek.broker.monitoring.lag.share import read_share_lag
+
+            for group_id, rows in (await read_share_lag(coordinator, image, share_groups)).items():
+                by_topic = share_positions[group_id] = {}
+                for row in rows:
+                    by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
+        end_offsets, time_slice = EndOffsets(self._partitions, self._peers), TimeSlice(self._clock.monotonic_ns)
+        now_ms, series_count, partition_count = self._clock.now_ms(), 0, 0
+        histories = {}
+        for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
+            if series_count >= MAX_SERIES or partition_count >= MAX_PARTITIONS:
+                break
+            positions = share_positions.get(group.group_id, {})
+            for topic, commits in list(shard.offsets.get_group_offsets(group.group_id).items())[
+                : MAX_SERIES - series_count
+            ]:
+                positions[topic] = end_offsets.compute_lags(topic, commits)
+                partition_count += len(commits)
+                await time_slice.maybe_yield()
+            if positions:
+                series_count += len(positions)
+                history = histories[group.group_id] = self._groups.get(group.group_id) or _GroupHistory()
+                history.add_sample(positions, now_ms)
+            await time_slice.count_item_and_maybe_yield()
+        self._groups = histories
