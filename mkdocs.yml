@@ -42,6 +42,7 @@ nav:
           - how-to/sasl.md
           - how-to/acls.md
       - Operate:
+          - how-to/console.md
           - how-to/monitor.md
           - how-to/retention-and-compaction.md
           - how-to/tiered-storage.md

@@ -200,6 +200,8 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         http_listener=_parse_http_listener(get("odradek.http.listener")),
         logger_levels=_parse_logger_levels(get("odradek.logger.levels")),
         is_console_enabled=get("odradek.http.status.page"),
+        http_data_access=get("odradek.http.data.access"),
+        http_allowed_hosts=tuple(get("odradek.http.allowed.hosts")),
         shutdown_timeout_ms=get("odradek.shutdown.timeout.ms"),
         initial_topics=get("odradek.create.topics"),
     )

@@ -358,6 +358,8 @@ class BrokerConfig(NamedTuple):
     logger_levels: tuple[tuple[str, str], ...] = ()
     """(logger name, uppercase level) pairs applied at startup."""
     is_console_enabled: bool = True
+    http_data_access: str = "auto"
+    http_allowed_hosts: tuple[str, ...] = ()
     shutdown_timeout_ms: int = 20_000
     initial_topics: str = ""
 

@@ -117,7 +117,7 @@ CONTROLLER_ONLY_APIS = frozenset(
         ApiKey.UPDATE_RAFT_VOTER,
     }
 )
-"""APIs that broker listeners do not advertise. Requesting one closes the connection."""
+"""APIs that broker listeners do not advertise. Requesting one closes the connection, except Envelope in a cluster."""
 
 
 class SchemaVersions(NamedTuple):
@@ -182,6 +182,7 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: SchemaVersions(0, 0, 0),
     ApiKey.DESCRIBE_QUORUM: SchemaVersions(0, 2, 0),
     ApiKey.UPDATE_FEATURES: SchemaVersions(0, 2, 0),
+    ApiKey.ENVELOPE: SchemaVersions(0, 0, 0),
     ApiKey.DESCRIBE_CLUSTER: SchemaVersions(0, 2, 0),
     ApiKey.DESCRIBE_PRODUCERS: SchemaVersions(0, 0, 0),
     ApiKey.UNREGISTER_BROKER: SchemaVersions(0, 0, 0),

@@ -22,7 +22,7 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.errors import LoginFailed, describe_error
 from odradek.broker.security.sasl_client import SaslExchange, SaslLogin
-from odradek.protocol.api_keys import VERSIONS
+from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
@@ -125,6 +125,7 @@ class _Peer:
         self.broker_epoch = broker_epoch
         self.endpoint = endpoint
         self.slots = asyncio.Semaphore(MAX_CONNECTIONS)
+        self.envelope_slots = asyncio.Semaphore(MAX_CONNECTIONS)  # console users must not delay transaction markers
         self.idle: list[_Connection] = []
         self.pending_count = 0
         self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
@@ -248,7 +249,7 @@ class PeerClient:
             raise PeerUnavailable("too many pending requests")
         peer.pending_count += 1
         try:
-            async with peer.slots:
+            async with peer.envelope_slots if message.API_KEY == ApiKey.ENVELOPE else peer.slots:
                 connection = peer.take_idle() or await self._connect(peer)
                 try:
                     response = await connection.request(message, version)

@@ -40,6 +40,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
 
 if TYPE_CHECKING:
+    from odradek.broker.api.forwarding import RequestForwarder
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
@@ -112,6 +113,8 @@ class MonitoredComponents:
     fsync_stats: FsyncMetrics
     get_coordinators: Callable[[], Coordinators | None]
     """Returns None until the coordinators have started."""
+    get_forwarder: Callable[[], RequestForwarder | None] = lambda: None
+    """Returns the sender of the console's Kafka requests. Call it only while the broker is running."""
     describe_unavailability: Callable[[], str] = str
     """Returns why the running broker cannot serve clients, or an empty string."""
     security: MonitoredSecurity | None = None

@@ -70,7 +70,8 @@ class MonitoringServer:
         routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
         if self._is_console_enabled:
             routes = {**lazy.LazyConsolePages(components, run_in_executor, gc_guard).routes(), **routes}
-        self._server = HttpServer(routes, lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT, gate)
+        hint = lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT
+        self._server = HttpServer(routes, hint, gate, form_routes=lazy.FORM_PATHS)
         self.port: int | None = None  # the bound port, set by open()
 
     async def open(self) -> None:

@@ -96,6 +96,7 @@ class SocketServer:
         self._throttled_sockets: set[socket.socket] = set()
         self.update_limits(config.limits)
         self._accepted_count = 0
+        self._in_process_count = 0  # these connections have negative ids
         self._rejected_count = 0
         self._is_rejection_log_suppressed = False
         self._all_closed_future: asyncio.Future[None] | None = None
@@ -279,10 +280,48 @@ class SocketServer:
             connection.complete_handshake()
         else:
             tls.start_handshake(connection, self._tasks)
+        self._register(connection)
+
+    def _register(self, connection: Connection) -> None:
         self._connections[connection.id] = connection
-        self._counts_by_host[host] += 1
-        self._counts_by_listener[listener.name] += 1
+        self._counts_by_host[connection.client_host] += 1
+        self._counts_by_listener[connection.listener.name] += 1
         connection.start()
+
+    @property
+    def inter_broker_listener(self) -> ListenerConfig:
+        """The bound listener that other brokers connect to. Raises ConnectionRefusedError if none is bound."""
+        listeners, name = self.bound_listeners(), self._config.inter_broker_listener_name
+        if not listeners:
+            raise ConnectionRefusedError("the listeners are closed")
+        return next((listener for listener in listeners if listener.name == name), listeners[0])
+
+    def connect_in_process(self, principal: str, host: str) -> socket.socket:
+        """Open a connection over a socket pair, for a client that the caller has authenticated. Call after `open`.
+
+        The connection belongs to the inter-broker listener, but needs no TLS or login. The caller must limit the number
+        of these connections, because the connection limits do not reject them.
+
+        Args:
+            principal: The client's principal.
+            host: The client's IP address.
+
+        Returns:
+            The client's end, which the caller must close.
+
+        Raises:
+            OSError: The listeners are closed, or there are no file descriptors.
+        """
+        listener = self.inter_broker_listener
+        client_end, server_end = socket.socketpair()
+        server_end.setblocking(False)
+        self._in_process_count += 1
+        connection = Connection(
+            self._resources[listener.name], PlaintextTransport(server_end), listener, host, -self._in_process_count
+        )
+        connection.context.principal = principal
+        self._register(connection)
+        return client_end
 
     def _admit_after_throttle(
         self,

@@ -97,6 +97,10 @@ class StandardAuthorizer:
         self._decisions.clear()
         self.epoch += 1
 
+    def is_super_user(self, principal: str) -> bool:
+        """Return whether a principal is in super.users."""
+        return principal in self._super_users
+
     def authorize(self, principal: str, host: str, permission: Permission, name: str, api_key: int | None) -> bool:
         """Return whether a client may perform an operation on a resource, which need not exist.
 

@@ -10,12 +10,14 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from typing import TYPE_CHECKING
 
 from odradek.broker.api.authentication import SaslGate
 from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
+from odradek.broker.api.versions import build_handler_table
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, build_registration
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.initial_topics import create_initial_topics
@@ -47,6 +49,9 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.env.clock import monotonic_ms
+
+if TYPE_CHECKING:
+    from odradek.broker.api.forwarding import RequestForwarder
 
 logger = logging.getLogger(__name__)
 
@@ -111,6 +116,7 @@ class Broker:
         self._share_fetch: ShareFetchRoutes
         self._coordinators: CoordinatorComponents | None = None
         self._monitoring: MonitoringServer
+        self._forwarder: RequestForwarder | None = None  # created on first use
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
     def _create_mode(self) -> BrokerMode:
@@ -283,6 +289,7 @@ class Broker:
             client_quotas=network.quotas.clients,
             connection_quotas=network.quotas.connections,
             get_coordinators=lambda: self._coordinators,
+            get_forwarder=self._get_forwarder,
             security=security,
             describe_unavailability=self._mode.describe_unavailability,
             remote=self._mode.remote_monitor,
@@ -299,6 +306,13 @@ class Broker:
             gate,
         )
         await self._monitoring.open()
+
+    def _get_forwarder(self) -> RequestForwarder:
+        if self._forwarder is None:
+            from odradek.broker.api.forwarding import RequestForwarder
+
+            self._forwarder = RequestForwarder(self._network.socket_server, self._peers)
+        return self._forwarder
 
     def _create_http_security(self) -> tuple[MonitoredSecurity | None, HttpGate | None]:
         """Return neither, and import nothing, if the broker uses no TLS, SASL or authorizer."""
@@ -430,8 +444,9 @@ class Broker:
             if not runtime.image().access.credentials and set(sasl.verifier.mechanisms) <= set(SCRAM_MECHANISMS):
                 logger.warning("no client can log in until a SCRAM user exists listener=%s", name)
         network.sasl.start(runtime.tasks)
+        unadvertised_routes = {} if self._peers is None else build_handler_table([self._get_forwarder()])
         network.socket_server.open(
-            create_dispatcher(self.wrap_routes(routes, runtime.image)),
+            create_dispatcher(self.wrap_routes(routes, runtime.image) | unadvertised_routes),
             create_dispatcher(controller_routes) if controller_names else None,
             logins,
         )

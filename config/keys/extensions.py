@@ -289,6 +289,27 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether the HTTP server serves the console at /.",
     ),
     broker_key(
+        "odradek.http.data.access",
+        STRING,
+        "auto",
+        OneOf(("auto", "open", "disabled")),
+        MEDIUM,
+        "Who may read records and use actions, such as deleting a topic, in the console. auto allows users who have "
+        "logged in, and direct connections if odradek.http.listener is a loopback address. open allows everyone who "
+        "can open the console. disabled makes the console read-only and hides records. Logins and ACLs apply in "
+        "every case.",
+    ),
+    broker_key(
+        "odradek.http.allowed.hosts",
+        LIST,
+        (),
+        None,
+        MEDIUM,
+        "Host names under which the console is served, besides IP addresses, localhost and the hosts of the listeners. "
+        "Other names are rejected to prevent DNS rebinding. .example.org matches all subdomains, and * every name. "
+        "/metrics, /healthz and /readyz accept any name.",
+    ),
+    broker_key(
         "odradek.http.ssl.enable",
         BOOLEAN,
         False,

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.http.server import HttpHandler, HttpRequest, HttpResponse, HttpRoutes
+from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES
+from odradek.broker.monitoring.http import policy
+from odradek.broker.monitoring.http.server import HttpError, HttpHandler, HttpRequest, HttpResponse, HttpRoutes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.gc_tuning import GcGuard
 
-PATHS = ("/", "/status.json", "/topics", "/topics/", "/groups", "/groups/", "/style.css", "/live.js", "/icon.svg")
+FORM_PATHS = ("/new-topic", "/topics/", "/groups/")
+PATHS = ("/", "/status.json", "/topics", "/groups", *FORM_PATHS, *ASSET_CONTENT_TYPES)
+"""The top-level paths. The table in `pages.py` maps them and the paths below them to pages."""
+MAX_CONCURRENT_REQUESTS = 32
+"""Half of the server's connections, which leaves room for probes and scrapes."""
 NOT_FOUND_HINT = "try /, /metrics, /healthz or /readyz"
 
 
@@ -25,18 +31,33 @@ class LazyConsolePages:
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
         self._handler: HttpHandler | None = None  # set by the first request
+        self._request_count = 0
 
     def routes(self) -> HttpRoutes:
         """Return the console handlers by path."""
         return dict.fromkeys(PATHS, self._serve)
 
     async def _serve(self, request: HttpRequest) -> HttpResponse:
-        with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
-            if self._handler is None:
-                self._handler = await self._run_in_executor(self._load)
-            return await self._handler(request)
+        request = policy.admit(
+            request, data_access=self._components.config.http_data_access, allowed_hosts=self._list_allowed_hosts()
+        )
+        if self._request_count >= MAX_CONCURRENT_REQUESTS:
+            raise HttpError("429 Too Many Requests", "too many console requests are in progress")
+        self._request_count += 1
+        try:
+            with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
+                if self._handler is None:
+                    self._handler = await self._run_in_executor(self._load)
+                return await self._handler(request)
+        finally:
+            self._request_count -= 1
+
+    def _list_allowed_hosts(self) -> list[str]:
+        config, listeners = self._components.config, self._components.socket_server.bound_listeners()
+        hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
+        return hosts if config.http_listener is None else [*hosts, config.http_listener[0]]
 
     def _load(self) -> HttpHandler:
         from odradek.broker.monitoring.console.pages import ConsolePages
 
-        return ConsolePages(self._components, self._run_in_executor).handle
+        return ConsolePages(self._components, self._run_in_executor).serve

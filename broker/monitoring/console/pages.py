@@ -1,4 +1,4 @@
-"""Read-only request handlers for the console, imported on the first request.
+"""Routing and the main pages of the console, imported on the first request.
 
 Broker state is read on the event loop and then rendered as HTML or JSON in an executor. The readers omit whatever
 the request's user may not describe, so sorting, search and totals never see it.
@@ -7,11 +7,13 @@ the request's user may not describe, so sorting, search and totals never see it.
 from __future__ import annotations
 
 import os.path
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Mapping
 
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES
+from odradek.broker.monitoring.console.client import ConsoleClient
+from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.monitoring.console.model import (
     GroupRow,
     OffsetRow,
@@ -27,6 +29,7 @@ from odradek.broker.monitoring.console.pagination import (
     TOPIC_SORT_KEYS,
     ListQuery,
     ResultPage,
+    SortKey,
     decode_path_segment,
     paginate,
     parse_list_query,
@@ -44,19 +47,6 @@ from odradek.broker.runtime.executors import RunInExecutor
 
 HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
-ASSET_CONTENT_TYPES = {
-    "/style.css": "text/css; charset=utf-8",
-    "/live.js": "text/javascript; charset=utf-8",
-    "/icon.svg": "image/svg+xml",
-}
-TOPIC_PATH_PREFIX, GROUP_PATH_PREFIX = "/topics/", "/groups/"
-
-
-class PageRenderers(NamedTuple):
-    """Callbacks that turn a page's data into HTML or a JSON value. They run in an executor."""
-
-    html: Callable[[], str]
-    json_value: Callable[[], Any]
 
 
 class ConsolePages:
@@ -74,50 +64,66 @@ class ConsolePages:
             path: HttpResponse("200 OK", content_type, _read_asset(path))
             for path, content_type in ASSET_CONTENT_TYPES.items()
         }
+        # "*" stands for a topic name or group id. A new top-level path must also be added to `lazy.PATHS`.
+        self._pages: dict[str, PageHandler] = {
+            "/": lambda page: self._read_overview_page(page.user),
+            "/status.json": lambda page: self._read_overview_page(page.user),
+            "/topics": lambda page: self._read_topic_list_page(page.user, _parse_query(page, TOPIC_SORT_KEYS)),
+            "/topics/*": lambda page: self._read_topic_page(page.user, page.name, _parse_query(page, KEEP_ORDER)),
+            "/groups": lambda page: self._read_group_list_page(page.user, _parse_query(page, GROUP_SORT_KEYS)),
+            "/groups/*": lambda page: self._read_group_page(page.user, page.name, _parse_query(page, KEEP_ORDER)),
+        }
+        self._forms: dict[str, PageHandler] = {}  # these also accept POST
+
+    async def serve(self, request: HttpRequest) -> HttpResponse:
+        """Like `handle`, but show a browser an HttpError as a page."""
+        try:
+            return await self.handle(request)
+        except HttpError as error:
+            if not request.accept.startswith("text/html"):
+                raise
+            page = self._create_context(request).page("error.html", title=error.status[4:], reason=str(error))
+            return await self._render(request, page._replace(status=error.status))
 
     async def handle(self, request: HttpRequest) -> HttpResponse:
-        """Serve a page or static asset.
+        """Serve a page or static asset, or apply a form.
 
         Args:
-            request: A GET or HEAD request for one of the console paths.
+            request: A request for one of the console paths that `policy.admit` has accepted.
 
         Returns:
-            The asset or page. A page is JSON if the path is `/status.json` or the Accept header lists JSON first, and
-            HTML otherwise.
+            The asset, page or redirect. A page that has a JSON form is JSON if the path is `/status.json` or the Accept
+            header lists JSON first.
 
         Raises:
-            HttpError: The request is malformed (400), the topic or group does not exist (404), or the group coordinator
-                is unavailable (503).
+            HttpError: The request is malformed (400) or forbidden (403), the page, topic or group does not exist (404),
+                or a broker or coordinator is unavailable (503).
         """
         if request.path in self._assets:
             return self._assets[request.path]
-        renderers = await self._read_page(request)
-        if request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE):
-            return HttpResponse(
-                "200 OK", JSON_CONTENT_TYPE, await self._run_in_executor(lambda: encode_json(renderers.json_value()))
-            )
-        return HttpResponse(
-            "200 OK",
-            HTML_CONTENT_TYPE,
-            await self._run_in_executor(lambda: renderers.html().encode()),
-            CONTENT_SECURITY_POLICY,
-        )
+        segments, name = request.path.split("/"), ""
+        if len(segments) > 2:
+            name, segments[2] = decode_path_segment(segments[2]), "*"
+        pattern = "/".join(segments)
+        if request.method == "POST" and pattern in self._pages:
+            raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
+        handler = self._pages.get(pattern) or self._forms.get(pattern)
+        if handler is None:
+            raise HttpError("404 Not Found", "page not found")
+        result = await handler(self._create_context(request, name))
+        return result if isinstance(result, HttpResponse) else await self._render(request, result)
 
-    async def _read_page(self, request: HttpRequest) -> PageRenderers:
-        path, query, user = request.path, request.query, request.user
-        if path == "/topics":
-            return await self._read_topic_list_page(user, parse_list_query(query, TOPIC_SORT_KEYS))
-        if path == "/groups":
-            return await self._read_group_list_page(user, parse_list_query(query, GROUP_SORT_KEYS))
-        if path.startswith(TOPIC_PATH_PREFIX):
-            return await self._read_topic_page(
-                user, decode_path_segment(path.removeprefix(TOPIC_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
-            )
-        if path.startswith(GROUP_PATH_PREFIX):
-            return await self._read_group_page(
-                user, decode_path_segment(path.removeprefix(GROUP_PATH_PREFIX)), parse_list_query(query, KEEP_ORDER)
-            )
-        return await self._read_overview_page(user)
+    def _create_context(self, request: HttpRequest, name: str = "") -> PageContext:
+        client = ConsoleClient(self._components, request.user, self._run_in_executor)
+        return PageContext(request, name, self._components, client, self._run_in_executor)
+
+    async def _render(self, request: HttpRequest, page: PageRenderers) -> HttpResponse:
+        wants_json = request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE)
+        if wants_json and (json_value := page.json_value) is not None:
+            body = await self._run_in_executor(lambda: encode_json(json_value()))
+            return HttpResponse(page.status, JSON_CONTENT_TYPE, body)
+        body = await self._run_in_executor(lambda: page.html().encode())
+        return HttpResponse(page.status, HTML_CONTENT_TYPE, body, CONTENT_SECURITY_POLICY)
 
     async def _read_overview_page(self, user: HttpUser) -> PageRenderers:
         components = self._components
@@ -188,6 +194,10 @@ class ConsolePages:
             return paginate(detail.offsets, list_query, KEEP_ORDER, lambda row: row.topic)
 
         return PageRenderers(lambda: render("group.html", page=result_page(), **detail._asdict()), lambda: detail)
+
+
+def _parse_query(page: PageContext, sort_keys: Mapping[str, SortKey]) -> ListQuery:
+    return parse_list_query(page.request.query, sort_keys)
 
 
 def _read_asset(path: str) -> bytes:

@@ -10,10 +10,9 @@ import base64
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from ipaddress import IPv6Address, ip_address
 
 from odradek.broker.monitoring.http.health import METRICS_PATH, PROBE_PATHS
-from odradek.broker.monitoring.http.server import HttpError, HttpPeer, HttpUser
+from odradek.broker.monitoring.http.server import HttpError, HttpPeer, HttpUser, is_loopback
 from odradek.broker.monitoring.security import BASIC, BEARER, CERTIFICATE, BrokerSecurity
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
@@ -89,7 +88,7 @@ class HttpAccessControl:
             raise HttpError(
                 "403 Forbidden", "login requires a client certificate; passwords and tokens are not enabled"
             )
-        elif not (peer.is_tls or self._config.allows_plaintext_login or _is_loopback(peer.host)):
+        elif not (peer.is_tls or self._config.allows_plaintext_login or is_loopback(peer.host)):
             # Without a challenge, a browser does not ask for a password that it would send in clear text.
             raise HttpError("403 Forbidden", "login requires https; set odradek.http.ssl.enable")
         else:
@@ -152,8 +151,3 @@ def _parse_basic(value: str) -> tuple[str, str]:
     except ValueError:
         raise AuthenticationError("malformed Basic credentials") from None
     return user, password
-
-
-def _is_loopback(host: str) -> bool:
-    address = ip_address(host)
-    return (address.ipv4_mapped or address).is_loopback if isinstance(address, IPv6Address) else address.is_loopback

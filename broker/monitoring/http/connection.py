@@ -18,10 +18,11 @@ from tornado.iostream import IOStream, SSLIOStream, StreamClosedError, Unsatisfi
 from tornado.log import gen_log
 
 _Response = tuple[str, dict[str, str], bytes]
-Responder = Callable[[bool, bytes | None, str, str, Mapping[str, str]], Awaitable[_Response]]
+Responder = Callable[[bool, bytes | None, str, str, Mapping[str, str], bytes | None], Awaitable[_Response]]
 """Returns the status, headers and body of a response.
 
-Its arguments are whether the client uses TLS, its verified certificate, and the request's method, target and headers.
+Its arguments are whether the client uses TLS, its verified certificate, and the request's method, target, headers and
+body. The body is None if it is too large.
 """
 
 _TLS_HANDSHAKE_RECORD = b"\x16"
@@ -33,7 +34,11 @@ gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connect
 
 
 async def serve_request(
-    sock: socket.socket, respond: Responder, max_header_bytes: int, tls_context: ssl.SSLContext | None
+    sock: socket.socket,
+    respond: Responder,
+    max_header_bytes: int,
+    max_body_bytes: int,
+    tls_context: ssl.SSLContext | None,
 ) -> None:
     """Read a request, send the response and close the socket.
 
@@ -43,6 +48,8 @@ async def serve_request(
         sock: The accepted socket.
         respond: Produces the response.
         max_header_bytes: Size limit of the request's header.
+        max_body_bytes: Size limit of a POST request's body. A larger one is discarded, so that the client gets to
+            read the error. Tornado rejects a much larger one without reading it.
         tls_context: If given, clients may use TLS.
 
     Raises:
@@ -59,10 +66,20 @@ async def serve_request(
         certificate = None
         if isinstance(stream, _TlsClientStream):
             certificate = await stream.handshake()
-        parameters = HTTP1ConnectionParameters(no_keep_alive=True, max_header_size=max_header_bytes)
+        parameters = HTTP1ConnectionParameters(
+            no_keep_alive=True, max_header_size=max_header_bytes, max_body_size=16 * max_body_bytes
+        )
         connection = HTTP1Connection(stream, is_client=False, params=parameters)
-        delegate = _RequestDelegate(connection, partial(respond, isinstance(stream, SSLIOStream), certificate))
-        await connection.read_response(delegate)  # on a server, this reads a request
+        delegate = _RequestDelegate(
+            connection, partial(respond, isinstance(stream, SSLIOStream), certificate), max_body_bytes
+        )
+        try:
+            await connection.read_response(delegate)  # on a server, this reads a request
+            if delegate.response_task is not None:
+                await delegate.response_task  # an action completes even if its client has disconnected
+        finally:
+            if delegate.response_task is not None and delegate.response_task.cancel():
+                await asyncio.wait([delegate.response_task])
 
 
 async def _peek(sock: socket.socket) -> bytes:
@@ -96,20 +113,44 @@ class _TlsClientStream(_ClientStream, SSLIOStream):
 
 
 class _RequestDelegate(HTTPMessageDelegate):
+    """Reads the body of a POST request. Any other request is handled as soon as its headers have arrived."""
+
     def __init__(
-        self, connection: HTTP1Connection, respond: Callable[[str, str, Mapping[str, str]], Awaitable[_Response]]
+        self,
+        connection: HTTP1Connection,
+        respond: Callable[[str, str, Mapping[str, str], bytes | None], Awaitable[_Response]],
+        max_body_bytes: int,
     ) -> None:
         self._connection = connection
         self._respond = respond
+        self._max_body_bytes = max_body_bytes
+        self._body: bytearray | None = bytearray()  # None once it is too large
+        self.response_task: asyncio.Task[None] | None = None
 
     async def headers_received(self, start_line: RequestStartLine | ResponseStartLine, headers: HTTPHeaders) -> None:
         assert isinstance(start_line, RequestStartLine)
-        stream = self._connection.stream
+        self._start_line, self._headers = start_line, headers
+        if start_line.method != "POST":
+            await self._send_response()
+            self._connection.detach()  # skips any body
+
+    def data_received(self, chunk: bytes) -> None:
+        if self._body is not None and len(self._body) + len(chunk) <= self._max_body_bytes:
+            self._body += chunk
+        else:
+            self._body = None
+
+    def finish(self) -> None:
+        self.response_task = asyncio.create_task(self._send_response())
+        self.response_task.add_done_callback(lambda _: self._connection.close())
+
+    async def _send_response(self) -> None:
+        stream, start_line = self._connection.stream, self._start_line
         if not stream.closed():  # stop reading, because Tornado treats a half-close as a disconnect
             stream.io_loop.update_handler(stream.socket, stream.io_loop.ERROR)
+        request_body, self._body = None if self._body is None else bytes(self._body), None
         with suppress(asyncio.CancelledError, StreamClosedError):  # both end the task; Tornado would log them as errors
-            status, response_headers, body = await self._respond(start_line.method, start_line.path, headers)
+            status, headers, body = await self._respond(start_line.method, start_line.path, self._headers, request_body)
             code, _, reason = status.partition(" ")
             status_line = ResponseStartLine("HTTP/1.1", int(code), reason)
-            await self._connection.write_headers(status_line, HTTPHeaders(response_headers), body)
-        self._connection.detach()  # no route accepts a request body, so skip it
+            await self._connection.write_headers(status_line, HTTPHeaders(headers), body)

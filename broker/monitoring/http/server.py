@@ -1,6 +1,6 @@
 """The monitoring HTTP server: routing, response headers and resource limits. Tornado implements the protocol.
 
-Each connection serves one GET or HEAD request. When MAX_CONNECTIONS or MAX_UNSENT_BYTES is reached, the server
+Each connection serves one request. When MAX_CONNECTIONS or MAX_UNSENT_BYTES is reached, the server
 disconnects the client that has kept it waiting longest, so that slow clients cannot block health probes.
 
 With TLS enabled, the port still accepts plain HTTP, and the gate decides which requests are served without TLS.
@@ -12,10 +12,12 @@ import asyncio
 import importlib
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from ipaddress import IPv6Address, ip_address
+from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from odradek.broker.runtime.tasks import TaskOwner
@@ -37,10 +39,12 @@ logger = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 64
 MAX_HEADER_BYTES = 16 * 1024
+MAX_BODY_BYTES = 1024 * 1024
 MAX_TARGET_LENGTH = 2048
 MAX_UNSENT_BYTES = 64 * 1024 * 1024
 """Maximum total size of the responses buffered for slow clients. A single response may exceed it."""
 HEADER_TIMEOUT_S = 5.0
+"""Time in which a client must send its request, including any body."""
 SEND_TIMEOUT_S = 10.0
 ALLOWED_METHODS = ("GET", "HEAD")
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
@@ -63,6 +67,8 @@ class HttpUser:
     principal: str = ANONYMOUS_PRINCIPAL
     host: str = ""
     authorizer: StandardAuthorizer | None = None
+    has_data_access: bool = False
+    """Whether the console offers record contents and actions, subject to ACLs. See `policy.admit`."""
 
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.
@@ -104,6 +110,11 @@ class HttpRequest(NamedTuple):
     accept: str
     accept_encoding: str = ""
     user: HttpUser = HttpUser()
+    method: str = "GET"
+    headers: Mapping[str, str] = MappingProxyType({})
+    body: bytes = b""
+    is_tls: bool = False
+    is_loopback_listener: bool = False
 
 
 class HttpResponse(NamedTuple):
@@ -114,6 +125,7 @@ class HttpResponse(NamedTuple):
     body: bytes
     content_security_policy: str = DENY_ALL_POLICY
     is_gzip: bool = False
+    location: str = ""
 
 
 class HttpError(Exception):
@@ -161,6 +173,15 @@ def text_response(body: str, status: str = "200 OK") -> HttpResponse:
     return HttpResponse(status, TEXT_CONTENT_TYPE, f"{body}\n".encode())
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether a string is a loopback IP address."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return False
+    return (address.ipv4_mapped or address).is_loopback if isinstance(address, IPv6Address) else address.is_loopback
+
+
 class _WaitingConnection(NamedTuple):
     """A connection on which the server is waiting for the client to send its request or read the response."""
 
@@ -175,9 +196,14 @@ class HttpServer:
         routes: The handlers by path.
         not_found_hint: Body of the 404 response.
         gate: Provides TLS and authentication. Without it, every client may do everything.
+        form_routes: The keys of `routes` that also accept POST.
     """
 
-    def __init__(self, routes: HttpRoutes, not_found_hint: str, gate: HttpGate | None = None) -> None:
+    def __init__(
+        self, routes: HttpRoutes, not_found_hint: str, gate: HttpGate | None = None, form_routes: Collection[str] = ()
+    ) -> None:
+        self._form_routes = form_routes
+        self._is_loopback = False
         self._gate = gate
         self._routes = routes
         self._not_found_hint = not_found_hint
@@ -203,6 +229,7 @@ class HttpServer:
             OSError: The address cannot be bound.
         """
         self._listener = await asyncio.get_running_loop().create_server(partial(_Acceptor, self._accept), host, port)
+        self._is_loopback = all(is_loopback(sock.getsockname()[0]) for sock in self._listener.sockets)
         return int(self._listener.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
@@ -265,7 +292,7 @@ class HttpServer:
 
         tls_context = None if self._gate is None else self._gate.get_tls_context()
         try:
-            await serve_request(sock, partial(self._respond, sock, host), MAX_HEADER_BYTES, tls_context)
+            await serve_request(sock, partial(self._respond, sock, host), MAX_HEADER_BYTES, MAX_BODY_BYTES, tls_context)
         except OSError as error:  # the client disconnected, or its TLS handshake failed
             if self._gate is not None:
                 self._gate.record_handshake_failure(host, error)
@@ -279,10 +306,11 @@ class HttpServer:
         method: str,
         target: str,
         headers: Mapping[str, str],
+        request_body: bytes | None,
     ) -> tuple[str, dict[str, str], bytes]:
         self._cancel_client_timeout(sock)
         try:
-            response = await self._dispatch(HttpPeer(host, is_tls, certificate), method, target, headers)
+            response = await self._dispatch(HttpPeer(host, is_tls, certificate), method, target, headers, request_body)
         except HttpError as error:
             response = text_response(str(error), error.status)
         except Exception:
@@ -293,22 +321,38 @@ class HttpServer:
         self._start_client_timeout(sock, SEND_TIMEOUT_S, len(body))
         return response.status, _build_headers(response), body
 
-    async def _dispatch(self, peer: HttpPeer, method: str, target: str, headers: Mapping[str, str]) -> HttpResponse:
-        if method not in ALLOWED_METHODS:
-            raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
+    async def _dispatch(
+        self, peer: HttpPeer, method: str, target: str, headers: Mapping[str, str], body: bytes | None
+    ) -> HttpResponse:
         if len(target) > MAX_TARGET_LENGTH:
             raise HttpError("414 URI Too Long", f"the request target exceeds {MAX_TARGET_LENGTH} characters")
         if target[:7].lower() == "http://":  # absolute form, RFC 9112 section 3.2.2
             target = "/" + target[7:].partition("/")[2]
         path, _, query = target.partition("?")
-        handler = self._routes.get(path) or self._routes.get(path[: path.find("/", 1) + 1])
+        route = path if path in self._routes else path[: path.find("/", 1) + 1]
+        if method not in ALLOWED_METHODS and not (method == "POST" and route in self._form_routes):
+            raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
+        if body is None:
+            raise HttpError("413 Content Too Large", f"the form exceeds {MAX_BODY_BYTES} bytes")
+        handler = self._routes.get(route)
         if handler is None:
             raise HttpError("404 Not Found", self._not_found_hint)
         user = HttpUser(host=peer.host)
         if self._gate is not None:
             user = await self._gate.admit(path, headers.get("Authorization", ""), peer)
         return await handler(
-            HttpRequest(path, query, headers.get("Accept", ""), headers.get("Accept-Encoding", ""), user)
+            HttpRequest(
+                path=path,
+                query=query,
+                accept=headers.get("Accept", ""),
+                accept_encoding=headers.get("Accept-Encoding", ""),
+                user=user,
+                method=method,
+                headers=headers,
+                body=body,
+                is_tls=peer.is_tls,
+                is_loopback_listener=self._is_loopback,
+            )
         )
 
 
@@ -333,9 +377,10 @@ def _build_headers(response: HttpResponse) -> dict[str, str]:
         **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
         **({"Allow": ", ".join(ALLOWED_METHODS)} if response.status.startswith("405") else {}),
         **({"WWW-Authenticate": LOGIN_CHALLENGE} if response.status.startswith("401") else {}),
+        **({"Location": response.location} if response.location else {}),
         "Content-Security-Policy": response.content_security_policy,
         "X-Content-Type-Options": "nosniff",
-        "Referrer-Policy": "no-referrer",
+        "Referrer-Policy": "same-origin",  # with no-referrer, browsers submit forms with "Origin: null"
         "Cache-Control": "no-store",
         "Connection": "close",
     }

@@ -11,13 +11,21 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from tests.integration.console.deployments import Deployment, secure
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.cluster import open_cluster_factory
 from tests.support.prerequisites import require_program
 
 HOSTILE_GROUP = "</a><script>document.title='hacked'</script>\"'&"
 RECORDS = {"orders": 120, "payments.settled": 40, "clicks": 300}
 SCHEDULED, PENDING_COUNT = "reminders", 5
 TIMEOUT_S = 30
+SHARED_PROPERTIES = {
+    "offsets.topic.num.partitions": "2",
+    "transaction.state.log.num.partitions": "2",
+    "share.coordinator.state.topic.num.partitions": "2",
+    "group.initial.rebalance.delay.ms": "0",
+}
 
 
 @pytest.fixture(scope="module")
@@ -105,3 +113,53 @@ def broker(tmp_path: Path) -> Iterator[BrokerProcess]:
     broker = BrokerProcess(tmp_path, {"log.dirs": f"{tmp_path}/d1,{tmp_path}/d2"})
     yield broker
     broker.close()
+
+
+@pytest.fixture(scope="session")
+def unsecured_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    """One broker without logins or ACLs."""
+    yield from _run_node(tmp_path_factory.mktemp("unsecured"), is_secured=False)
+
+
+@pytest.fixture(scope="session")
+def secured_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    """One broker with logins and ACLs."""
+    yield from _run_node(tmp_path_factory.mktemp("secured"), is_secured=True)
+
+
+def _run_node(directory: Path, *, is_secured: bool) -> Iterator[Deployment]:
+    broker = BrokerProcess(directory, SHARED_PROPERTIES)
+    if is_secured:
+        secure(broker)
+    broker.start()
+    yield Deployment([broker], is_secured)
+    broker.close()
+    assert not broker.logged_errors()
+
+
+@pytest.fixture(scope="session")
+def secured_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    """Two brokers with logins and ACLs. A topic with two partitions has a leader on each."""
+    with open_cluster_factory(tmp_path_factory.mktemp("cluster"), request.getfixturevalue("postgres")) as make:
+        cluster = make({**SHARED_PROPERTIES, "odradek.cluster.session.timeout.ms": "20000"}, size=2, start=False)
+        for node in cluster.brokers.values():
+            secure(node)
+        cluster.start()
+        yield Deployment(list(cluster.brokers.values()), is_secured=True)
+
+
+@pytest.fixture(params=["unsecured_node", "secured_node", "secured_cluster"])
+def deployment(request: pytest.FixtureRequest) -> Deployment:
+    """Each of the shared deployments."""
+    if is_reference_run():
+        pytest.skip("Apache Kafka has no console")
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def user_page(browser: Browser, deployment: Deployment) -> Iterator[Page]:
+    """A tab whose base URL is the deployment's console, logged in as the restricted user if there are logins."""
+    with browser.new_context(
+        base_url=deployment.url, extra_http_headers=deployment.login_headers(), viewport={"width": 1280, "height": 900}
+    ) as context:
+        yield context.new_page()

@@ -199,7 +199,7 @@ async def test_responses_have_security_headers(harness: HttpHarness) -> None:
         _, headers, _ = await harness.get(path)
         assert headers[b"Cache-Control"] == b"no-store"
         assert headers[b"X-Content-Type-Options"] == b"nosniff"
-        assert headers[b"Referrer-Policy"] == b"no-referrer"
+        assert headers[b"Referrer-Policy"] == b"same-origin"
         assert headers[b"Content-Security-Policy"] == b"default-src 'none'; frame-ancestors 'none'"
         assert headers[b"Connection"] == b"close"
 

@@ -1,0 +1,164 @@
+"""Sends requests on behalf of a console user, to this broker or, in an Envelope (key 58, version 0), to another one.
+
+A request for this broker uses a connection over a socket pair, so it passes through the same limits, dispatcher, ACLs
+and quotas as any client's. The broker that receives an Envelope executes its content in the same way.
+
+Envelope is served only in cluster mode and is never advertised. Unlike in Kafka, brokers receive it instead of
+controllers, and the principal is plain UTF-8. See KIP-590 and docs/design/adr/0031-console-actions.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from ipaddress import ip_address
+from typing import TYPE_CHECKING
+
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.headers import SIZE_PREFIX_BYTES
+from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
+
+if TYPE_CHECKING:
+    from odradek.broker.cluster.peers import PeerClient
+
+MAX_CONCURRENT_REQUESTS = 16
+"""Applies separately to requests for this broker and for other brokers, so that two brokers cannot deadlock."""
+MAX_RESPONSE_BYTES = 15 * 1024 * 1024
+"""Leaves room for the Envelope within the limit of `PeerClient`."""
+TIMEOUT_S = 15.0
+FORWARDED_APIS = frozenset(
+    {
+        ApiKey.ALTER_SHARE_GROUP_OFFSETS,
+        ApiKey.CONSUMER_GROUP_DESCRIBE,
+        ApiKey.DESCRIBE_GROUPS,
+        ApiKey.DESCRIBE_LOG_DIRS,
+        ApiKey.DESCRIBE_PRODUCERS,
+        ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS,
+        ApiKey.DESCRIBE_TRANSACTIONS,
+        ApiKey.FETCH,
+        ApiKey.LIST_GROUPS,
+        ApiKey.LIST_OFFSETS,
+        ApiKey.LIST_TRANSACTIONS,
+        ApiKey.OFFSET_COMMIT,
+        ApiKey.OFFSET_FETCH,
+        ApiKey.PRODUCE,
+        ApiKey.SHARE_GROUP_DESCRIBE,
+    }
+)
+"""The APIs that an Envelope may contain. None of them changes ACLs, credentials or configs, or is an Envelope."""
+_PRINCIPAL_WITHOUT_ACLS = "User:\0"
+
+
+class ForwardingError(Exception):
+    """A request got no response. It may still take effect."""
+
+
+class RequestForwarder:
+    """Executes requests with the identity of a console user, and handles the Envelopes of other brokers.
+
+    Args:
+        socket_server: Serves the requests for this broker.
+        peers: Reaches the other brokers. None on a single node.
+    """
+
+    def __init__(self, socket_server: SocketServer, peers: PeerClient | None) -> None:
+        self._socket_server = socket_server
+        self._peers = peers
+        self._local_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        self._remote_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes for the APIs that this handler serves."""
+        return (Route(ApiKey.ENVELOPE, 0, 0, self.envelope, permissions=(CLUSTER_ACTION,), is_quota_exempt=True),)
+
+    async def send(self, frame: bytes, *, principal: str, host: str, node_id: int | None = None) -> bytes:
+        """Execute a request that expects a response.
+
+        Args:
+            frame: The request header and body, without the size prefix.
+            principal: The user for ACLs, quotas and the audit log.
+            host: The user's IP address.
+            node_id: Another broker, or None for this one.
+
+        Returns:
+            The response header and body, without the size prefix.
+
+        Raises:
+            ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
+        """
+        try:
+            async with asyncio.timeout(TIMEOUT_S), self._local_slots if node_id is None else self._remote_slots:
+                if node_id is None:
+                    return await self._send_locally(frame, principal, host)
+                return await self._send_to_peer(frame, principal, host, node_id)
+        except TimeoutError:
+            raise ForwardingError("the request timed out") from None
+        except (OSError, EOFError) as error:
+            raise ForwardingError("the broker closed the connection without a response") from error
+
+    async def _send_locally(self, frame: bytes, principal: str, host: str) -> bytes:
+        reader, writer = await asyncio.open_connection(sock=self._socket_server.connect_in_process(principal, host))
+        with closing(writer):
+            writer.write(len(frame).to_bytes(SIZE_PREFIX_BYTES) + frame)
+            size = int.from_bytes(await reader.readexactly(SIZE_PREFIX_BYTES))
+            if size > MAX_RESPONSE_BYTES:
+                raise ForwardingError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
+            return await reader.readexactly(size)
+
+    async def _send_to_peer(self, frame: bytes, principal: str, host: str, node_id: int) -> bytes:
+        if self._peers is None:
+            raise ForwardingError(f"broker {node_id} is not available")
+        from odradek.broker.cluster.peers import PeerUnavailable
+
+        envelope = EnvelopeRequest(
+            request_data=frame, request_principal=principal.encode(), client_host_address=ip_address(host).packed
+        )
+        try:
+            response = await self._peers.request(node_id, envelope, 0, timeout_s=TIMEOUT_S)
+        except PeerUnavailable as error:
+            raise ForwardingError(f"broker {node_id} is not available") from error
+        if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
+            self._peers.report_denied(node_id)
+            raise ForwardingError(f"broker {node_id} does not let this broker forward requests; see the broker log")
+        if response.error_code:
+            raise ForwardingError(f"the request failed on broker {node_id}")
+        return bytes(response.response_data)
+
+    async def envelope(self, request: EnvelopeRequest, context: RequestContext) -> EnvelopeResponse:
+        """Execute the enclosed request as the enclosed principal."""
+        if context.listener.name != self._socket_server.inter_broker_listener.name or not _may_forward(context):
+            return EnvelopeResponse(response_data=None, error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
+        try:
+            principal = bytes(request.request_principal or b"").decode()
+            host = str(ip_address(bytes(request.client_host_address)))
+        except ValueError:
+            principal = host = ""
+        if not principal or int.from_bytes(request.request_data[:2]) not in FORWARDED_APIS:
+            return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
+        if context.authorizer is None:  # brokers cannot be told from clients, which must not use another user's quota
+            principal, host = context.principal, context.client_host
+        frame = bytes(request.request_data)
+        await asyncio.sleep(0)  # a timeout needs a task, which the dispatcher creates when a handler first suspends
+        try:
+            response = await self.send(frame, principal=principal, host=host)
+        except ForwardingError:
+            return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
+        return EnvelopeResponse(response_data=response)
+
+
+def _may_forward(context: RequestContext) -> bool:
+    """Return whether the sender has CLUSTER_ACTION as a super user, or by an ACL that does not cover everyone."""
+    authorizer = context.authorizer
+    if authorizer is None or authorizer.is_super_user(context.principal):
+        return True
+    return (
+        context.is_authorized(CLUSTER_ACTION)
+        and context.principal != ANONYMOUS_PRINCIPAL
+        and not authorizer.authorize(
+            _PRINCIPAL_WITHOUT_ACLS, context.client_host, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, None
+        )
+    )

@@ -1,0 +1,118 @@
+"""Sends Kafka requests as the user of an HTTP request, so that ACLs, quotas, limits and the audit log apply."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from odradek.broker.api.forwarding import TIMEOUT_S, ForwardingError
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.http.server import HttpError, HttpUser
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.security.acl import TOPIC_DESCRIBE
+from odradek.protocol.api_keys import VERSIONS
+from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.headers import encode_request_header
+from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
+from odradek.storage.types import TopicPartition
+
+CLIENT_ID = "odradek-console"
+UNAVAILABLE = "503 Service Unavailable"
+_CORRELATION_ID_BYTES = 4
+
+
+class ConsoleClient:
+    """A Kafka client for one HTTP request. It never retries, and its requests may run concurrently.
+
+    Args:
+        components: The broker.
+        user: The sender of the HTTP request.
+        run_in_executor: Encodes requests and decodes responses.
+    """
+
+    def __init__(self, components: MonitoredComponents, user: HttpUser, run_in_executor: RunInExecutor) -> None:
+        self._components = components
+        self._user = user
+        self._run_in_executor = run_in_executor
+        self._throttle_s = 0.0
+
+    @property
+    def image(self) -> MetadataImage:
+        """The current metadata, not filtered by ACLs. Raises HttpError (503) while the broker is starting."""
+        coordinators = self._components.get_coordinators()
+        if coordinators is None:
+            raise HttpError(UNAVAILABLE, "the broker is not ready")
+        return coordinators.image
+
+    async def request(self, message: Any, *, node_id: int | None = None, version: int | None = None) -> Any:
+        """Send a request and return the decoded response, which may contain error codes.
+
+        Args:
+            message: A request from `odradek.protocol.messages`.
+            node_id: The broker; None for this one. Other brokers accept only `forwarding.FORWARDED_APIS`.
+            version: The API version; None for the latest, which may identify topics by id instead of by name.
+
+        Raises:
+            HttpError: The broker is not ready, is unreachable or did not respond (503). The request may take effect.
+        """
+        components = self._components
+        forwarder = components.get_forwarder() if components.lifecycle.current_phase == "running" else None
+        if forwarder is None:
+            raise HttpError(UNAVAILABLE, "the broker is not ready")
+        if self._throttle_s:  # the broker would mute the connection, but each request has its own
+            await asyncio.sleep(min(self._throttle_s, TIMEOUT_S))
+        api_version = message.MAX_VERSION if version is None else version
+        try:
+            frame = await forwarder.send(
+                await self._run_in_executor(partial(_encode_request, message, api_version)),
+                principal=self._user.principal,
+                host=self._user.host,
+                node_id=None if node_id == components.config.node_id else node_id,
+            )
+        except ForwardingError as error:
+            raise HttpError(UNAVAILABLE, str(error)) from error
+        response = await self._run_in_executor(partial(_decode_response, message, api_version, frame))
+        self._throttle_s = getattr(response, "throttle_time_ms", 0) / 1000
+        return response
+
+    def find_leader(self, topic: str, partition: int) -> int:
+        """Return the node id of a partition's leader.
+
+        Raises:
+            HttpError: The partition does not exist or the user may not describe it (404), or it has no leader (503).
+        """
+        state = self.image.partition(TopicPartition(topic, partition))
+        if state is None or not self._user.is_authorized(TOPIC_DESCRIBE, topic):
+            raise HttpError("404 Not Found", "partition not found")
+        if state.leader == NO_LEADER:
+            raise HttpError(UNAVAILABLE, f"partition {partition} has no leader")
+        return state.leader
+
+    async def find_coordinator(self, group_id: str) -> int:
+        """Return the node id of a group's coordinator. Like FindCoordinator, this may create the offsets topic.
+
+        Raises:
+            HttpError: The user may not describe the group (404), or the coordinator is unavailable (503).
+        """
+        (coordinator,) = (await self.request(FindCoordinatorRequest(coordinator_keys=[group_id]))).coordinators
+        if coordinator.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED:
+            raise HttpError("404 Not Found", "group not found")
+        if coordinator.error_code:
+            raise HttpError(UNAVAILABLE, "the group coordinator is not available")
+        return int(coordinator.node_id)
+
+
+def _encode_request(message: Any, version: int) -> bytes:
+    return encode_request_header(message.API_KEY, version, 0, CLIENT_ID) + encode_bytes(message, version)
+
+
+def _decode_response(request: Any, version: int, frame: bytes) -> Any:
+    position = _CORRELATION_ID_BYTES
+    if version >= VERSIONS[request.API_KEY].flexible_since:
+        position = read_tags(frame, position, len(frame))[1]
+    return decode(RESPONSES[request.API_KEY], version, frame, position)
