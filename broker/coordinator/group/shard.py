@@ -183,7 +183,9 @@ class GroupCoordinatorShard:
         self._limits = context.limits
         self._stats = context.stats
         self._to_error_code = context.to_error_code
-        self._rebalancer = Rebalancer(self.classic_groups, config, timers, now_ms, submit, self._has_offsets)
+        self._rebalancer = Rebalancer(
+            self.classic_groups, config, timers, now_ms, submit, self._has_offsets, context.stats.rebalance_log
+        )
         self.classic_manager = ClassicGroupManager(
             groups=self.classic_groups,
             config=config,
@@ -604,6 +606,7 @@ class GroupCoordinatorShard:
 
     def _group_tombstones(self, groups: dict[str, AnyGroup | None]) -> Iterator[CoordinatorRecord]:
         for group_id, group in groups.items():
+            self._stats.rebalance_log.remove(group_id)
             yield from self._count_deletions(self.offsets.tombstones_for_group(group_id))
             yield from self._dormant_groups.streams_tombstones(group_id)
             if group is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from odradek.broker.coordinator.runtime.rebalance_log import RebalanceLog
 from odradek.broker.runtime.instruments import Histogram
 
 
@@ -27,11 +28,12 @@ class CoordinatorRuntimeMetrics:
 class GroupCoordinatorMetrics:
     """Rebalance and offset counters across all groups. Mirrors Kafka's class of the same name."""
 
-    __slots__ = ("offset_commits", "offset_deletions", "offset_expirations", "rebalances")
+    __slots__ = ("offset_commits", "offset_deletions", "offset_expirations", "rebalance_log", "rebalances")
 
     def __init__(self) -> None:
         # By group type: completed rebalances of classic groups, and epoch bumps of consumer and share groups.
         self.rebalances: Counter[str] = Counter(classic=0, consumer=0)
+        self.rebalance_log = RebalanceLog()
         self.offset_commits = 0
         self.offset_expirations = 0
         self.offset_deletions = 0

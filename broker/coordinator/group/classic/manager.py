@@ -37,6 +37,7 @@ from odradek.broker.coordinator.group.classic.requests import (
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
+from odradek.broker.coordinator.runtime.rebalance_log import RebalanceLog
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.codec.primitives import MAX_STRING_BYTES
@@ -73,7 +74,9 @@ class Rebalancer:
         now_ms: Callable[[], int],
         submit: SubmitOperation,
         has_offsets: Callable[[str], bool],
+        rebalance_log: RebalanceLog,
     ) -> None:
+        self._rebalance_log = rebalance_log
         self._groups = groups
         self._has_offsets = has_offsets
         self._config = config
@@ -105,14 +108,22 @@ class Rebalancer:
 
     # -- join phase -------------------------------------------------------------------------------------------------
 
-    def prepare_rebalance_or_complete_join(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+    def prepare_rebalance_or_complete_join(
+        self, group: ClassicGroup, reason: str, member: ClassicGroupMember | None, client_reason: str | None = None
+    ) -> CoordinatorResult[None]:
         """Start a rebalance, or try to complete the join phase if one is in progress."""
         if group.can_rebalance:
-            return self.prepare_rebalance(group, reason)
+            return self.prepare_rebalance(group, reason, member, client_reason)
         return self.maybe_complete_join_phase(group)
 
-    def prepare_rebalance(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
-        """Start the join phase, in which all members must rejoin."""
+    def prepare_rebalance(
+        self,
+        group: ClassicGroup,
+        reason: str,
+        member: ClassicGroupMember | None = None,
+        client_reason: str | None = None,
+    ) -> CoordinatorResult[None]:
+        """Start the join phase, in which all members must rejoin. `member` has caused it, for `client_reason`."""
         if group.state is ClassicGroupState.COMPLETING_REBALANCE:
             self.reset_assignment(group, ErrorCode.REBALANCE_IN_PROGRESS)
         group.pending_sync_members.clear()
@@ -120,8 +131,10 @@ class Rebalancer:
         is_initial = group.is_empty
         group.transition_to(ClassicGroupState.PREPARING_REBALANCE, now_ms=self._now_ms())
         logger.info(
-            "preparing to rebalance group=%s generation=%d reason=%s", group.group_id, group.generation_id, reason
-        )
+            "preparing to rebalance group=%s generation=%d member=%s reason=%s client_reason=%s",
+            group.group_id, group.generation_id, member and member.member_id, reason, client_reason,
+        )  # fmt: skip
+        self._rebalance_log.add(group.group_id, self._now_ms(), reason, member, client_reason)
         if is_initial:
             # Members of one application start within seconds of each other: wait for them rather than
             # rebalance once for each.
@@ -149,6 +162,9 @@ class Rebalancer:
         for member in not_rejoined:
             group.remove(member.member_id)
         if not_rejoined:
+            self._rebalance_log.add(
+                group.group_id, self._now_ms(), "failed to join within the rebalance timeout", not_rejoined[0]
+            )
             logger.info(
                 "removed members that did not rejoin group=%s members=%s",
                 group.group_id, ",".join(member.member_id for member in not_rejoined),
@@ -228,11 +244,11 @@ class Rebalancer:
         unsynced_member_ids = sorted(group.pending_sync_members)
         if not unsynced_member_ids:
             return CoordinatorResult(None)
+        member = group.members.get(unsynced_member_ids[0])
         for member_id in unsynced_member_ids:
             group.remove(member_id)
-        return self.prepare_rebalance(
-            group, f"removing {','.join(unsynced_member_ids)} on pending sync request expiration"
-        )
+        logger.info("removed members that did not sync group=%s members=%s", group_id, ",".join(unsynced_member_ids))
+        return self.prepare_rebalance(group, "failed to sync within the rebalance timeout", member)
 
     # -- member removal --
 
@@ -251,13 +267,13 @@ class Rebalancer:
         if member is None or member.has_satisfied_heartbeat or not member.session_timer.has_fired:
             return CoordinatorResult(None)
         logger.info("group member session expired group=%s member=%s", group_id, member_id)
-        return self.remove_member(group, member, f"removing member {member_id} on heartbeat expiration")
+        return self.remove_member(group, member, "session timeout expired")
 
     def remove_member(self, group: ClassicGroup, member: ClassicGroupMember, reason: str) -> CoordinatorResult[None]:
         """Remove a member. Its pending JoinGroup gets UNKNOWN_MEMBER_ID, so a live client retries."""
         group.remove(member.member_id)
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
-            return self.prepare_rebalance_or_complete_join(group, reason)
+            return self.prepare_rebalance_or_complete_join(group, reason, member)
         if group.state is ClassicGroupState.PREPARING_REBALANCE and group.has_all_members_joined:
             return self._complete_join_phase_unless_delayed(group)
         return CoordinatorResult(None)
@@ -385,9 +401,7 @@ class ClassicGroupManager:
             group.has_new_member = True
         group.add(member, respond)
         member.session_timer.start(NEW_MEMBER_JOIN_TIMEOUT_MS)
-        return self._rebalancer.prepare_rebalance_or_complete_join(
-            group, f"adding new member {member_id}; client reason: {request.reason}"
-        )
+        return self._rebalancer.prepare_rebalance_or_complete_join(group, "joined the group", member, request.reason)
 
     def _join_existing_member(
         self, group: ClassicGroup, request: JoinRequest, respond: JoinCallback
@@ -410,9 +424,8 @@ class ClassicGroupManager:
             respond(build_join_result(group, member))
             return CoordinatorResult(None)
         group.update_member(member, request, respond)
-        return self._rebalancer.prepare_rebalance_or_complete_join(
-            group, f"member {member.member_id} rejoined in state {group.state.value}; client reason: {request.reason}"
-        )
+        reason = "rejoined the group" if has_same_metadata else "rejoined with a different subscription"
+        return self._rebalancer.prepare_rebalance_or_complete_join(group, reason, member, request.reason)
 
     # -- static member replacement --
 
@@ -436,18 +449,14 @@ class ClassicGroupManager:
             "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
             group.group_id, request.group_instance_id, old_member.member_id, new_member_id,
         )  # fmt: skip
-        reason = (
-            f"static member {new_member_id} replaced its previous instance in state {group.state.value}; client "
-            f"reason: "
-            f"{request.reason}"
-        )
+        reason = "replaced a static member with the same instance id"
         if group.state is ClassicGroupState.STABLE:
             if group.select_protocol() != group.protocol_name:
-                return self._rebalancer.prepare_rebalance_or_complete_join(group, reason)
+                return self._rebalancer.prepare_rebalance_or_complete_join(group, reason, new_member, request.reason)
             return self._persist_replacement(group, old_member, new_member, request, previous_leader_id)
         if group.state is ClassicGroupState.COMPLETING_REBALANCE:
             # The leader may already have assigned partitions to the old member id, so rebalance again.
-            return self._rebalancer.prepare_rebalance(group, reason)
+            return self._rebalancer.prepare_rebalance(group, reason, new_member, request.reason)
         return self._rebalancer.maybe_complete_join_phase(group)
 
     def _persist_replacement(
@@ -561,11 +570,12 @@ class ClassicGroupManager:
         group = self._groups.get(group_id)
         if group is None:
             return CoordinatorResult([_leave_result(entry, ErrorCode.UNKNOWN_MEMBER_ID) for entry in leaving])
+        members = [group.members.get(entry.member_id) for entry in leaving]
         results = [_leave_result(entry, self._remove_leaving_member(group, entry)) for entry in leaving]
-        removed_ids = [r.member_id or str(r.group_instance_id) for r in results if r.error is ErrorCode.NONE]
+        first_removed = next((index for index, result in enumerate(results) if result.error is ErrorCode.NONE), None)
         rebalance_result: CoordinatorResult[None] = CoordinatorResult(None)
-        if removed_ids:
-            rebalance_result = self._rebalance_after_leave(group, f"explicit LeaveGroup of {','.join(removed_ids)}")
+        if first_removed is not None:
+            rebalance_result = self._rebalance_after_leave(group, members[first_removed], leaving[first_removed].reason)
         return CoordinatorResult(results, rebalance_result.records, rebalance_result.on_written, replay_records=False)
 
     def _remove_leaving_member(self, group: ClassicGroup, entry: LeavingMember) -> ErrorCode:
@@ -585,9 +595,11 @@ class ClassicGroupManager:
         group.remove(member_id)
         return ErrorCode.NONE
 
-    def _rebalance_after_leave(self, group: ClassicGroup, reason: str) -> CoordinatorResult[None]:
+    def _rebalance_after_leave(
+        self, group: ClassicGroup, member: ClassicGroupMember | None, client_reason: str | None
+    ) -> CoordinatorResult[None]:
         if group.state in (ClassicGroupState.STABLE, ClassicGroupState.COMPLETING_REBALANCE):
-            return self._rebalancer.prepare_rebalance_or_complete_join(group, reason)
+            return self._rebalancer.prepare_rebalance_or_complete_join(group, "left the group", member, client_reason)
         return self._rebalancer.maybe_complete_join_phase(group)
 
 

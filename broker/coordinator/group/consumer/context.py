@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
+from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
@@ -42,6 +44,22 @@ class ConsumerGroupContext:
         # Metadata log offset of the latest image in which a topic was created or an ACL changed. Regexes that were
         # resolved against an earlier image must be resolved again.
         self.regex_refresh_offset = -1
+
+    def record_rebalance(self, group_type: str, group_id: str, reason: str, member: Member | None = None) -> None:
+        """Count an epoch bump of a consumer or share group, and remember its reason and the member that caused it."""
+        self.stats.rebalances[group_type] += 1
+        self.stats.rebalance_log.add(group_id, self.now_ms(), reason, member)
+
+    def record_member_update(
+        self, group_type: str, group_id: str, member: ConsumerGroupMember, *, has_subscription_changed: bool
+    ) -> None:
+        """Record the epoch bump in a heartbeat of `member`, whose own epoch is not updated yet."""
+        if member.epoch == 0:
+            self.record_rebalance(group_type, group_id, "joined the group", member)
+        elif has_subscription_changed:
+            self.record_rebalance(group_type, group_id, "changed its subscription", member)
+        else:
+            self.record_rebalance(group_type, group_id, "the subscribed topics changed")
 
     def metadata_offset(self) -> int:
         """Return the offset of the last record in the current metadata image."""

@@ -127,7 +127,6 @@ class ShareGroupManager:
         return self._config().for_group(self._context.image().configs.get((GROUP_RESOURCE, group_id), {}))
 
     def _bump_epoch(self, group: ShareGroup, metadata_hash: int) -> CoordinatorRecord:
-        self._context.stats.rebalances["share"] += 1
         logger.info("bumped group epoch group=%s epoch=%d", group.group_id, group.epoch + 1)
         return share_records.group_epoch_record(group.group_id, group.epoch + 1, metadata_hash)
 
@@ -168,6 +167,9 @@ class ShareGroupManager:
             metadata_hash = self._context.topic_hashes.group_hash(group.subscribed_topics((old,), new), image)
             if has_changed or metadata_hash != group.metadata_hash:
                 records.append(self._bump_epoch(group, metadata_hash))
+                self._context.record_member_update(
+                    "share", group_id, new, has_subscription_changed=new.topic_names != old.topic_names
+                )
                 group_epoch += 1
             group.metadata_refresh_epoch = group_epoch
 
@@ -222,6 +224,7 @@ class ShareGroupManager:
 
     def _fence_member(self, group: ShareGroup, member: ConsumerGroupMember, reason: str) -> list[CoordinatorRecord]:
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
+        self._context.record_rebalance("share", group.group_id, reason, member)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         return [
@@ -255,6 +258,8 @@ class ShareGroupManager:
         # A new state epoch fences an earlier attempt that is still in flight, which would reset the state.
         is_retry = not partitions.keys().isdisjoint(group.state_partitions.initializing)
         records = [self._bump_epoch(group, group.metadata_hash)] if is_retry else []
+        if is_retry:
+            self._context.record_rebalance("share", group_id, "the initialization of partitions was retried")
         records.append(self._mark_initializing(group, partitions))
         return CoordinatorResult((partitions, group.epoch + is_retry), records)
 
