@@ -15,20 +15,23 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from odradek.broker.network.connection import CloseConnection, PendingRequest
-from odradek.broker.network.route import EncodedResponse, RequestContext, Route
+from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_shortage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.request_errors import RequestError
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES, ErrorSamples
 from odradek.protocol.codec.serde import decode, encode_incrementally
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
 from odradek.protocol.headers import (
@@ -55,6 +58,17 @@ SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
 _REBALANCE_APIS: Final = (ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP)
 """These have their own slots, because a rebalance has a deadline, and need them only to be decoded."""
+_GROUP_APIS: Final = (
+    *_REBALANCE_APIS,
+    *(ApiKey.HEARTBEAT, ApiKey.LEAVE_GROUP, ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.SHARE_GROUP_HEARTBEAT),
+    *(ApiKey.OFFSET_COMMIT, ApiKey.OFFSET_FETCH, ApiKey.OFFSET_DELETE, ApiKey.TXN_OFFSET_COMMIT),
+    *(ApiKey.ADD_OFFSETS_TO_TXN, ApiKey.SHARE_FETCH, ApiKey.SHARE_ACKNOWLEDGE),
+    *(ApiKey.ALTER_SHARE_GROUP_OFFSETS, ApiKey.DELETE_SHARE_GROUP_OFFSETS),
+)
+"""Their requests have a group id that the response does not repeat."""
+_MAX_SCANNED_ERRORS: Final = 256
+_MALFORMED: Final = "malformed request"
+_TLS_HANDSHAKE_PREFIX: Final = 0x1603
 
 
 class _Backlog:
@@ -85,15 +99,17 @@ class _Backlog:
 class _ResponseEncoder:
     """Encodes a response message with the declared codec, one time slice at a time."""
 
-    __slots__ = ("_limit", "_quotas", "_steps", "_time_slice", "frame", "is_complete")
+    __slots__ = ("_context", "_entry", "_errors", "_quotas", "_steps", "_time_slice", "frame", "is_complete")
 
     def __init__(
         self, response: Any, context: RequestContext, entry: _RouteEntry, quotas: RequestQuotas | None
     ) -> None:
         header = encode_response_header(entry.api_key, context.api_version, context.correlation_id)
         self.frame = bytearray(bytes(SIZE_PREFIX_BYTES) + header)
-        self._steps = encode_incrementally(response, context.api_version, self.frame, entry.stats.errors)
-        self._limit = entry.response_limit
+        self._errors: ErrorSamples = {}
+        self._steps = encode_incrementally(response, context.api_version, self.frame, entry.stats.errors, self._errors)
+        self._entry = entry
+        self._context = context
         self._quotas = quotas
         self._time_slice = TimeSlice()
         self.is_complete = False
@@ -104,11 +120,14 @@ class _ResponseEncoder:
             self._quotas.resume_timer()
         self.is_complete = True
         for _ in self._steps:
-            _check_response_size(len(self.frame), self._limit)
+            _check_response_size(len(self.frame), self._entry.response_limit)
             if self._time_slice.step() or len(self.frame) > pause_bytes:
                 self.is_complete = False
                 break
         pack_size_into(self.frame, 0, len(self.frame) - SIZE_PREFIX_BYTES)
+        if self._errors and self.is_complete:
+            for code, topic, group_id in self._errors:
+                self._entry.record_error(self._context, code, topic, group_id)
         if self._quotas is not None:
             self._quotas.record_response_encoding_time()
         return self.is_complete
@@ -120,10 +139,26 @@ def _check_response_size(size: int, limit: ResourceLimit) -> None:
         raise CloseConnection(f"response exceeds {limit}")
 
 
+def _record_unread_request(stats: BrokerStats, context: RequestContext, api_key: int, reason: str) -> None:
+    """Record a request that closes its connection before the client id is known."""
+    if stats.request_errors is not None:
+        stats.request_errors.add(RequestError(api_key, reason, "", "", "", context.client_host, context.principal))
+
+
 class _RouteEntry:
     """A route with its request statistics."""
 
-    __slots__ = ("_codec", "api_key", "listing_slots", "response_limit", "route", "slots", "stats")
+    __slots__ = (
+        "_broker_stats",
+        "_codec",
+        "api_key",
+        "has_group_id",
+        "listing_slots",
+        "response_limit",
+        "route",
+        "slots",
+        "stats",
+    )
 
     def __init__(self, route: Route, stats: BrokerStats, slots: asyncio.Semaphore) -> None:
         self.route = route
@@ -132,7 +167,9 @@ class _RouteEntry:
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
+        self.has_group_id = route.api_key in _GROUP_APIS
         self._codec = route.codec
+        self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
         is_listing = self.route.is_listing
@@ -149,6 +186,8 @@ class _RouteEntry:
         quotas, context.request_quotas = context.request_quotas, None
         throttle_ms = quotas.record_and_get_throttle_ms() if quotas is not None else 0
         if context.should_close:
+            if response is not None and self._codec is not None:
+                self._count_errors(self._codec, response, context)
             raise CloseConnection("request failed and has no response to carry the error (acks=0)")
         context.throttle_ms = throttle_ms
         if response is None:
@@ -168,17 +207,40 @@ class _RouteEntry:
             if codec is None:
                 encoder = _ResponseEncoder(response, context, self, quotas)
                 return [encoder.frame] if encoder.advance(SMALL_RESPONSE_BYTES) else encoder
-            codes: list[int] = []
-            codec.collect_error_codes(response, codes)
-            self.stats.count_errors(codes)
+            self._count_errors(codec, response, context)
             buffers = codec.encode(response, context.api_version, context.correlation_id)
         if quotas is not None:
             quotas.record_response_encoding_time()
         return buffers
 
+    def _count_errors(self, codec: RouteCodec, response: Any, context: RequestContext) -> None:
+        codes: list[int] = []
+        codec.collect_error_codes(response, codes)
+        if codes:
+            self.stats.count_errors(codes)
+            if codec.iter_errors is not None:
+                errors = dict.fromkeys(islice(codec.iter_errors(response), _MAX_SCANNED_ERRORS))
+                for code, topic in list(errors)[:MAX_ERROR_SAMPLES]:
+                    self.record_error(context, code, topic)
+
+    def record_error(
+        self, context: RequestContext, error: int | str, topic: str | bytes = "", group_id: str = ""
+    ) -> None:
+        """Add an error code, or the reason for closing the connection, to the recent request errors."""
+        log = self._broker_stats.request_errors
+        if log is not None:
+            if self.has_group_id and not group_id:
+                group_id = context.group_id
+            log.add(
+                RequestError(
+                    self.api_key, error, topic, group_id, context.client_id, context.client_host, context.principal
+                )
+            )
+
     def record_failure(self, failure: Exception, context: RequestContext) -> CloseConnection:
         """Count a failed request, log it unless the handler chose to close, and return the reason for closing."""
         self.stats.failed_count += 1
+        self.record_error(context, str(failure) if isinstance(failure, CloseConnection) else "internal error")
         if isinstance(failure, CloseConnection):
             return failure.with_traceback(None)  # its frames would keep the request and response in a reference cycle
         logger.log(
@@ -422,17 +484,22 @@ class RequestDispatcher:
         try:
             header = decode_request_header(frame)
         except UnsupportedVersion as unsupported:
-            return self._handle_unsupported_version(unsupported)
+            return self._handle_unsupported_version(unsupported, context)
         except ProtocolError:
             self._stats.rejected_frames += 1
+            _record_unread_request(self._stats, context, -1, _MALFORMED)
             raise
         version = header.api_version
         entry = self._routes.get(header.api_key)
         if entry is None or not entry.route.supports(version):
-            return self._handle_unsupported_version(UnsupportedVersion(header.api_key, version, header.correlation_id))
+            return self._handle_unsupported_version(
+                UnsupportedVersion(header.api_key, version, header.correlation_id), context
+            )
         entry.stats.received_bytes += len(frame)
         context.begin_request(entry.api_key, version, header.correlation_id, header.client_id or "")
         context.authorizer = self._authorizer
+        if entry.has_group_id:
+            context.group_id = ""
         try:
             request = entry.decode(frame, header.body_position, version, self._inline_elements)
         except MessageTooLarge:
@@ -446,9 +513,12 @@ class RequestDispatcher:
             return pending
         except ProtocolError:
             entry.stats.malformed_count += 1
+            entry.record_error(context, _MALFORMED)
             raise
         except OSError as import_failure:  # the codec is imported on first use, which needs a file descriptor
             raise entry.record_failure(import_failure, context) from import_failure
+        if entry.has_group_id:
+            context.group_id = request.group_id or ""
         if entry.listing_slots is not None and entry.is_listing(request):
             pending = _DispatchedRequest(entry, context, started_ns, self)
             return _start_listing(pending, request, len(frame), entry.listing_slots)
@@ -457,6 +527,14 @@ class RequestDispatcher:
             return self._run_handler(entry, request, context, started_ns)
         except Exception as failure:
             raise entry.record_failure(failure, context) from failure
+
+    def record_invalid_frame(self, size: int, context: RequestContext) -> None:
+        """See `Dispatcher.record_invalid_frame`."""
+        if size >> 16 == _TLS_HANDSHAKE_PREFIX:
+            reason = "TLS handshake on a listener without TLS"
+        else:
+            reason = "not a Kafka request, or larger than socket.request.max.bytes"
+        _record_unread_request(self._stats, context, -1, reason)
 
     def attach_quotas(self, entry: _RouteEntry, context: RequestContext, size: int, started_ns: int) -> None:
         """Start recording a request's quota usage, if its client has a quota."""
@@ -478,7 +556,9 @@ class RequestDispatcher:
             raise CloseConnection(f"request exceeds {limit}")
         if isinstance(request, ProtocolError):
             entry.stats.malformed_count += 1
-            raise CloseConnection(str(request))
+            raise CloseConnection(f"{_MALFORMED}: {request}")
+        if entry.has_group_id:
+            context.group_id = request.group_id or ""
         self.attach_quotas(entry, context, len(frame), started_ns)
         return request
 
@@ -506,10 +586,13 @@ class RequestDispatcher:
         entry.stats.latency.observe((self.monotonic_ns() - started_ns) / 1e9)
         return buffers
 
-    def _handle_unsupported_version(self, unsupported: UnsupportedVersion) -> list[Any]:
+    def _handle_unsupported_version(self, unsupported: UnsupportedVersion, context: RequestContext) -> list[Any]:
         """Return a v0 error response if the API is ApiVersions. For any other API, raise CloseConnection."""
         self._stats.rejected_frames += 1
         if unsupported.api_key != ApiKey.API_VERSIONS:
+            _record_unread_request(
+                self._stats, context, unsupported.api_key, f"unsupported version {unsupported.api_version}"
+            )
             raise CloseConnection(f"api key {unsupported.api_key} version {unsupported.api_version} is not supported")
         self._stats.for_api(ApiKey.API_VERSIONS.name.lower()).count_errors([ErrorCode.UNSUPPORTED_VERSION])
         response = ApiVersionsResponse(

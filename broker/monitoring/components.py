@@ -33,6 +33,7 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
+from odradek.broker.runtime.request_errors import RequestErrorLog
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import BrokerConfig
@@ -134,6 +135,7 @@ class MonitoredComponents:
             self.partitions.topic_stats, self.stats, self.loop_monitor, self.clock.monotonic_ns
         )
         self.recent_logs = RecentLogHandler()
+        self.request_errors = RequestErrorLog(self.clock.now_ms)
         self.peer_offsets = None if self.cluster is None else self.cluster.peer_offsets
         self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock)
         # Computes the lag in records and seconds, regardless of ACLs. Set by the monitoring server.

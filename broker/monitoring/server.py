@@ -94,6 +94,7 @@ class MonitoringServer:
             raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
         if self._is_console_enabled:
             self._components.recent_logs.open()
+            self._components.stats.request_errors = self._components.request_errors
             self._scheduler.schedule_periodic(
                 "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
             )

@@ -154,6 +154,9 @@ class Dispatcher(Protocol):
             CloseConnection: The API or version is unsupported, or the handler failed.
         """
 
+    def record_invalid_frame(self, size: int, context: RequestContext) -> None:
+        """Record that the connection of `context` is closed because of the size prefix `size`."""
+
 
 class RequestGate(Protocol):
     """Keeps requests from the dispatcher unless the client is authenticated."""
@@ -461,6 +464,7 @@ class Connection:
             size: int = unpack_size(buffer, position)[0]
             start = position + SIZE_PREFIX_BYTES
             if not 0 <= size <= resources.max_frame_bytes:
+                resources.dispatcher.record_invalid_frame(size, self.context)
                 self._queue_outcome(
                     ProtocolError(f"invalid frame size {size}, expected 0 to {resources.max_frame_bytes} bytes")
                 )

@@ -7,7 +7,7 @@ and creates an asyncio task only if it suspends.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from struct import Struct
@@ -72,6 +72,8 @@ class RequestContext:
     """
     time_slice_end_ns: int = 0
     """Monotonic time at which a long-running handler should yield to other connections."""
+    group_id: str = ""
+    """Set by the dispatcher for the APIs whose requests name one group, and not cleared by other requests."""
 
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
         """Store the header fields of the next request and reset the per-request flags.
@@ -163,9 +165,10 @@ class RouteCodec:
         collect_error_codes: Lists a response's error codes for the request metrics.
         to_message: Converts the response to a large request for the declared codec, which encodes in time slices.
             It returns None if `encode` is fast enough.
+        iter_errors: Yields the code and the topic name or id of each error. Called only if a response has errors.
     """
 
-    __slots__ = ("collect_error_codes", "decode", "encode", "to_message")
+    __slots__ = ("collect_error_codes", "decode", "encode", "iter_errors", "to_message")
 
     def __init__(
         self,
@@ -173,7 +176,9 @@ class RouteCodec:
         encode: Callable[[Any, int, int], list[Any]],
         collect_error_codes: Callable[[Any, list[int]], None],
         to_message: Callable[[Any], Any] | None = None,
+        iter_errors: Callable[[Any], Iterator[tuple[int, str | bytes]]] | None = None,
     ) -> None:
+        self.iter_errors = iter_errors
         self.decode = decode
         self.encode = encode
         self.to_message = to_message

@@ -7,6 +7,7 @@ instead.
 from __future__ import annotations
 
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.request_errors import RequestErrorLog
 
 LATENCY_BOUNDS_SECONDS = (
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
@@ -227,7 +228,7 @@ class ShareStats:
 class BrokerStats:
     """Broker-wide statistics, excluding those of the storage layer."""
 
-    __slots__ = ("deliveries", "limits", "rejected_frames", "requests", "scrapes", "share")
+    __slots__ = ("deliveries", "limits", "rejected_frames", "request_errors", "requests", "scrapes", "share")
 
     def __init__(self, limits: ResourceLimits | None = None) -> None:
         self.limits = limits or ResourceLimits()
@@ -236,6 +237,7 @@ class BrokerStats:
         self.scrapes = ScrapeStats()
         self.requests: dict[str, RequestStats] = {}
         self.rejected_frames = 0
+        self.request_errors: RequestErrorLog | None = None  # set if the console is enabled
 
     def for_api(self, api: str) -> RequestStats:
         """Return an API's statistics, creating them on first use.

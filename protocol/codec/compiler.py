@@ -43,6 +43,12 @@ _STRUCT_CODES = {"l": "i", "L": "I"}
 
 BYTES_LIKE = (bytes, bytearray, memoryview)
 ERROR_FIELDS = ("error_code", "partition_error_code")
+TOPIC_FIELDS = ("name", "topic", "topic_name", "topic_id")
+"""In a response struct that has or contains an error code, these fields identify a topic."""
+MAX_ERROR_SAMPLES = 16
+
+ErrorSamples = dict[tuple[int, str | bytes, str], None]
+"""The first MAX_ERROR_SAMPLES distinct errors of a response: code, topic name or id, and group id."""
 
 
 def _fixed_format_code(subcon: Any) -> str | None:
@@ -382,8 +388,10 @@ class _EncoderGenerator(_SourceGenerator):
             encode_compact_length=encode_compact_length,
             encode_compact_string_length=encode_compact_string_length,
             encode_tagged_fields=encode_tagged_fields,
+            count_error=_count_error,
         )
         self._is_incremental = is_incremental
+        self._topic = self._group_id = "''"  # expressions for the resources that the enclosing structs name
         self.tag_encoder_sources: list[str] = []
 
     @contextmanager
@@ -515,9 +523,13 @@ class _EncoderGenerator(_SourceGenerator):
             instance = self.new_name("o")
             self.emit(f"{instance} = {value}")
             value = instance
+        outer_resources, specs = (self._topic, self._group_id), field_specs(struct.message_type)
+        self._topic = " or ".join(f"{value}.{name}" for name in TOPIC_FIELDS if name in specs) or self._topic
+        self._group_id = f"{value}.group_id" if "group_id" in specs else self._group_id
         for name in ERROR_FIELDS:
-            if self._is_incremental and name in field_specs(struct.message_type):
-                self.emit(f"if {value}.{name}: codes[{value}.{name}] = codes.get({value}.{name}, 0) + 1")
+            if self._is_incremental and name in specs:
+                code = f"{value}.{name}"
+                self.emit(f"if {code}: count_error(codes, samples, {code}, {self._topic}, {self._group_id})")
         for subcon in struct.subcon.subcons:
             field = f"{value}.{subcon.name}"
             if subcon.name.endswith("error_message"):
@@ -527,6 +539,7 @@ class _EncoderGenerator(_SourceGenerator):
                 self.write(subcon.subcon, field)
         if struct.tagged is not None:
             self._write_tagged_section(struct.tagged, value)
+        self._topic, self._group_id = outer_resources
 
     def _write_tagged_section(self, section: TaggedSection, instance: str) -> None:
         if not section.fields:
@@ -561,6 +574,14 @@ class _EncoderGenerator(_SourceGenerator):
         return name
 
 
+def _count_error(
+    codes: dict[int, int], samples: ErrorSamples, code: int, topic: str | bytes | None, group_id: str
+) -> None:
+    codes[code] = codes.get(code, 0) + 1
+    if len(samples) < MAX_ERROR_SAMPLES:
+        samples[code, topic or "", group_id] = None
+
+
 def _non_default_condition(value: str, subcon: Any, default: Any) -> str:
     """Return an expression that is true if the value differs from its default in this version."""
     if default is None:
@@ -588,14 +609,14 @@ def compile_encoder(struct: MessageStruct, *, is_incremental: bool = False) -> A
     At each Blob, the encoder appends the current bytearray and the Blob to `chunks` and starts a new bytearray. It
     returns the final bytearray, which is not in `chunks`.
 
-    An incremental encoder is a generator `encode(message, out, codes)` that yields after each array element other than
-    a number. It counts error codes in the dictionary `codes`, and does not support Blobs.
+    An incremental encoder is a generator `encode(message, out, codes, samples)` that yields after each array element
+    other than a number. It counts error codes in `codes`, adds errors to `samples`, and does not support Blobs.
     """
     generator = _EncoderGenerator(is_incremental=is_incremental)
     generator.write(struct, "message")
     generator.flush()
     body = "\n".join(generator.lines)
-    parameter, end = ("codes", "yield") if is_incremental else ("chunks", "return out")
+    parameter, end = ("codes, samples", "yield") if is_incremental else ("chunks", "return out")
     text = "\n".join([*generator.tag_encoder_sources, f"def encode(message, out, {parameter}):\n{body}\n    {end}\n"])
     exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), generator.scope)
     return generator.scope["encode"]

@@ -12,7 +12,7 @@ from functools import cache
 from struct import error as StructError
 from typing import Any, TypeVar
 
-from odradek.protocol.codec.compiler import compile_decoder, compile_encoder
+from odradek.protocol.codec.compiler import ErrorSamples, compile_decoder, compile_encoder
 from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, UNLIMITED_ELEMENTS, Blob
 from odradek.protocol.codec.schema import build_struct
 from odradek.protocol.errors import MessageTooLarge, ProtocolError
@@ -106,7 +106,9 @@ def encode_bytes(message: Any, version: int) -> bytes:
     return bytes(out)
 
 
-def encode_incrementally(message: Any, version: int, out: bytearray, error_counts: dict[int, int]) -> Iterator[None]:
+def encode_incrementally(
+    message: Any, version: int, out: bytearray, error_counts: dict[int, int], error_samples: ErrorSamples | None = None
+) -> Iterator[None]:
     """Encode a message in small steps, between which the caller can check the time and the size.
 
     Args:
@@ -114,12 +116,15 @@ def encode_incrementally(message: Any, version: int, out: bytearray, error_count
         version: Schema version.
         out: Receives the encoding.
         error_counts: Incremented for each non-zero error code in the message.
+        error_samples: Receives the first distinct errors, with the topic and group that each belongs to.
 
     Returns:
         An iterator that encodes about one array element per step.
     """
     message_type: Any = type(message)
-    steps: Iterator[None] = _incremental_encoder(message_type, version)(message, out, error_counts)
+    steps: Iterator[None] = _incremental_encoder(message_type, version)(
+        message, out, error_counts, {} if error_samples is None else error_samples
+    )
     return steps
 
 

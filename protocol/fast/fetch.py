@@ -6,6 +6,7 @@ produces the same bytes as the codec declared in `protocol/messages/fetch.py`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from struct import Struct
 from typing import Any, Final
 
@@ -198,6 +199,15 @@ def collect_fetch_error_codes(response: FetchResult, codes: list[int]) -> None:
     if response.error_code:
         codes.append(response.error_code)
     codes += [result.error_code for result in response.partitions if result.error_code]
+
+
+def iter_fetch_errors(response: FetchResult) -> Iterator[tuple[int, TopicKey]]:
+    """Yield the code and the topic of each error in `response`. The top-level error has an empty topic name."""
+    if response.error_code:
+        yield response.error_code, ""
+    for result in response.partitions:
+        if result.error_code:
+            yield result.error_code, result.topic
 
 
 def encode_fetch_response(response: FetchResult, version: int, correlation_id: int) -> list[Any]:

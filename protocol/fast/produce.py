@@ -6,6 +6,7 @@ request fields, and the handler fills in the results. A response with errors is 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from struct import Struct
 from typing import Any, Final
@@ -176,6 +177,13 @@ def collect_produce_error_codes(call: ProduceCall, codes: list[int]) -> None:
     """Append the error code of each failed partition of `call` to `codes`."""
     for error in call.errors():
         codes.append(error.error_code)
+
+
+def iter_produce_errors(call: ProduceCall) -> Iterator[tuple[int, str | bytes]]:
+    """Yield the error code and the topic name or id of each failed partition of `call`."""
+    for batch in call.batches:
+        if batch.error is not None:
+            yield batch.error.error_code, batch.topic_id or batch.topic_name
 
 
 def to_message_if_slow(call: ProduceCall) -> ProduceResponse | None:

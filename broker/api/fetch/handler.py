@@ -71,6 +71,7 @@ from odradek.protocol.fast.fetch import (
     collect_fetch_error_codes,
     decode_fetch_request,
     encode_fetch_response,
+    iter_fetch_errors,
 )
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
@@ -111,7 +112,9 @@ _READ_ORDER: Final = attrgetter("order")
 
 def build_fetch_route(handler: Handler) -> Route:
     """Return the Fetch route with `handler` as its handler."""
-    codec = RouteCodec(decode_fetch_request, encode_fetch_response, collect_fetch_error_codes)
+    codec = RouteCodec(
+        decode_fetch_request, encode_fetch_response, collect_fetch_error_codes, iter_errors=iter_fetch_errors
+    )
     return Route(ApiKey.FETCH, 4, 18, handler, (TOPIC_READ, CLUSTER_ACTION), codec)
 
 

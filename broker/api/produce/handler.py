@@ -61,6 +61,7 @@ from odradek.protocol.fast.produce import (
     collect_produce_error_codes,
     decode_produce_request,
     encode_produce_response,
+    iter_produce_errors,
     to_message_if_slow,
 )
 from odradek.protocol.messages.produce import (
@@ -94,7 +95,7 @@ BATCHES_PER_STEP: Final = 2048
 """A request with more batches yields to the event loop while its partitions are resolved and verified."""
 
 ProduceResult = ProduceCall | DelayedProduce | None
-"""The request with its results, an operation that delivers it later, or None for acks=0."""
+"""The request with its results, an operation that delivers it later, or None for a success with acks=0."""
 
 
 class _Append:
@@ -145,7 +146,13 @@ class _Progress:
 
 def build_produce_route(handler: Handler) -> Route:
     """Return the Produce route with `handler` as its handler."""
-    codec = RouteCodec(decode_produce_request, encode_produce_response, collect_produce_error_codes, to_message_if_slow)
+    codec = RouteCodec(
+        decode_produce_request,
+        encode_produce_response,
+        collect_produce_error_codes,
+        to_message_if_slow,
+        iter_produce_errors,
+    )
     permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
     return Route(ApiKey.PRODUCE, 0, 13, handler, permissions, codec, reject_below_version=3, is_pipelined=True)
 
@@ -303,7 +310,7 @@ class ProduceApi:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:
             context.should_close = bool(call.errors())
-            return None
+            return call if context.should_close else None  # the dispatcher counts its errors, but does not send it
         if pending and not expedite_writes(pending, call.acks):
             return DelayedProduce(self._purgatory, call, pending, partial(self._set_exception, call, context))
         return call

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from odradek.broker.network.route import RequestContext, Route, RouteCodec
@@ -40,7 +40,8 @@ class ShareFetchRoutes:
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
         permissions = GROUP_READ, TOPIC_READ
-        codec = RouteCodec(_decode_request, _encode_response, _collect_error_codes)  # the default cannot send regions
+        # The default codec cannot send regions.
+        codec = RouteCodec(_decode_request, _encode_response, _collect_error_codes, iter_errors=_iter_errors)
         return (
             Route(ApiKey.SHARE_FETCH, 1, 2, self._share_fetch, permissions, codec),
             Route(ApiKey.SHARE_ACKNOWLEDGE, 1, 2, self._share_acknowledge, permissions),
@@ -72,8 +73,13 @@ def _encode_response(response: Any, version: int, correlation_id: int) -> list[A
 
 
 def _collect_error_codes(response: Any, codes: list[int]) -> None:
+    codes += (code for code, _ in _iter_errors(response))
+
+
+def _iter_errors(response: Any) -> Iterator[tuple[int, str | bytes]]:
     if response.error_code:
-        codes.append(response.error_code)
+        yield response.error_code, ""
     for topic in response.responses:
         for partition in topic.partitions:
-            codes += filter(None, (partition.error_code, partition.acknowledge_error_code))
+            for code in filter(None, (partition.error_code, partition.acknowledge_error_code)):
+                yield code, topic.topic_id

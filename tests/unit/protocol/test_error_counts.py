@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES, ErrorSamples
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.codec.serde import encode_bytes, encode_incrementally
 from odradek.protocol.messages import RESPONSES
@@ -12,6 +13,12 @@ from odradek.protocol.messages.offset_commit import (
     OffsetCommitResponse,
     OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
+)
+from odradek.protocol.messages.offset_fetch import (
+    OffsetFetchResponse,
+    OffsetFetchResponseGroup,
+    OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopics,
 )
 
 
@@ -43,3 +50,15 @@ def test_collector_compiles_for_every_response_type() -> None:
         if "error_code" in field_specs(response_type):
             response.error_code = 42
             assert collect_errors(response) == [42], response_type
+
+
+def test_samples_name_topic_and_group_and_are_bounded() -> None:
+    partitions = [OffsetFetchResponsePartitions(error_code=3)] * 2
+    topics = [OffsetFetchResponseTopics(name=f"t{index}", partitions=partitions) for index in range(100)]
+    groups = [
+        OffsetFetchResponseGroup(group_id="a", error_code=30),
+        OffsetFetchResponseGroup(group_id="b", topics=topics),
+    ]
+    samples: ErrorSamples = {}
+    list(encode_incrementally(OffsetFetchResponse(groups=groups), 8, bytearray(), {}, samples))
+    assert list(samples) == [(30, "", "a"), *((3, f"t{index}", "b") for index in range(MAX_ERROR_SAMPLES - 1))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -18,7 +19,9 @@ from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.request_errors import RequestErrorLog
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -528,3 +531,36 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
     async with asyncio.timeout(30):  # shorter than the leases that the last member would have to wait for
         await asyncio.gather(*(request.handler for request in requests))
     assert [request.outcome for request in requests] == [[]] * member_count
+
+
+def read_request_errors(harness: DispatcherHarness, frame: bytes) -> list[tuple[Any, ...]]:
+    log = harness.stats.request_errors = RequestErrorLog(lambda: 0)
+    with suppress(CloseConnection, ProtocolError):
+        harness.run(frame)
+    return [error[:-2] for error, _ in reversed(log.newest_first())]
+
+
+@pytest.mark.parametrize(
+    ("frame", "expected"),
+    [
+        (LIST_GROUPS_V0, (16, 7, "", "", "app")),
+        (encode_request_header(16, 4, 1, "app") + b"\x7f", (16, "malformed request", "", "", "app")),
+        (encode_request_header(0, 2, 1, "app"), (0, "unsupported version 2", "", "", "")),
+        (b"\x00", (-1, "malformed request", "", "", "")),
+    ],
+)
+def test_errors_and_closed_connections_are_recorded(
+    harness: DispatcherHarness, frame: bytes, expected: tuple[Any, ...]
+) -> None:
+    assert read_request_errors(harness, frame) == [expected]
+
+
+def test_recorded_errors_per_response_are_bounded() -> None:
+    codec = RouteCodec(
+        lambda *_: None,
+        lambda *_: [b""],
+        lambda response, codes: codes.append(3),
+        iter_errors=lambda response: ((3, f"t{index // 2}") for index in count()),
+    )
+    errors = read_request_errors(DispatcherHarness(codec=codec), LIST_GROUPS_V0)
+    assert errors == [(16, 3, f"t{index}", "", "app") for index in range(MAX_ERROR_SAMPLES)]

@@ -60,6 +60,9 @@ class EchoDispatcher:
     def monotonic_ns(self) -> int:
         return self.now_ns
 
+    def record_invalid_frame(self, size: int, context: RequestContext) -> None:
+        pass
+
     def execute(self, data: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         context.continues_after_disconnect = bytes(data).startswith(b"write")
         request = PendingRequest(context)

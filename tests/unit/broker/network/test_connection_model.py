@@ -41,6 +41,9 @@ class ModelDispatcher:
     def monotonic_ns(self) -> int:
         return self.now_ns
 
+    def record_invalid_frame(self, size: int, context: RequestContext) -> None:
+        pass
+
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         _, api_key, client, flags = frame[:4]
         assert frame.tobytes() == self.expected[client].popleft()

@@ -39,6 +39,9 @@ class EchoDispatcher:
     def monotonic_ns(self) -> int:
         return 0
 
+    def record_invalid_frame(self, size: int, context: RequestContext) -> None:
+        pass
+
     def execute(self, data: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         self.listener_names.append(context.listener.name)
         if data != b"wait":

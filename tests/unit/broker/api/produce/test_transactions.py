@@ -230,7 +230,7 @@ async def test_disabling_verification_affects_only_older_versions(producer: Prod
 
 async def test_verification_failure_with_acks_0_closes_connection(producer: Producer) -> None:
     producer.coordinator.codes = [ErrorCode.TRANSACTION_ABORTABLE]
-    assert await producer.send_all((0, batch()), acks=0) == []
+    await producer.send_all((0, batch()), acks=0)
     assert producer.context.should_close
 
 

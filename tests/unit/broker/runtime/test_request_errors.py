@@ -1,0 +1,34 @@
+"""Aggregation and bounds of the recent request errors."""
+
+from __future__ import annotations
+
+from odradek.broker.runtime import request_errors
+from odradek.broker.runtime.request_errors import RETENTION_MS, RequestError, RequestErrorLog
+from odradek.protocol.errors import ErrorCode
+
+ERROR = RequestError(0, 3, "t", "", "app", "10.0.0.1", "User:a")
+
+
+def test_errors_are_counted_until_they_expire() -> None:
+    now_ms = 0
+    log = RequestErrorLog(lambda: now_ms)
+    for error in (ERROR, ERROR._replace(error=int(ErrorCode.MEMBER_ID_REQUIRED)), ERROR):
+        log.add(error)
+    assert log.newest_first() == [(ERROR, (2, 0))]
+    now_ms = RETENTION_MS
+    assert log.newest_first() == []
+    log.add(ERROR)
+    assert log.newest_first() == [(ERROR, (1, now_ms))]
+
+
+def test_entries_and_text_are_bounded_and_one_host_cannot_displace_others() -> None:
+    log = RequestErrorLog(lambda: 0)
+    log.add(ERROR)
+    for index in range(1_000):
+        log.add(ERROR._replace(host="10.0.0.2", client_id=str(index) * 1_000))
+    errors = [error for error, _ in log.newest_first()]
+    assert (errors[-1], len(errors)) == (ERROR, request_errors.MAX_ENTRIES_PER_HOST + 1)
+    assert len(errors[0].client_id) == request_errors.MAX_TEXT_LENGTH + 1
+    for index in range(1_000):
+        log.add(ERROR._replace(host=str(index)))
+    assert len(log.newest_first()) == request_errors.MAX_ENTRIES
