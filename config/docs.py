@@ -64,18 +64,7 @@ See [Configuration](config.md) for the keys that work.
 
 UNIMPLEMENTED_KEYS = {
     "topic": frozenset({"unclean.leader.election.enable"}),
-    "broker": frozenset(
-        {
-            "offsets.commit.timeout.ms",
-            "offsets.load.buffer.size",
-            "offsets.topic.compression.codec",
-            "offsets.topic.replication.factor",
-            "request.timeout.ms",
-            "socket.receive.buffer.bytes",
-            "socket.send.buffer.bytes",
-            "unstable.api.versions.enable",
-        }
-    ),
+    "broker": frozenset({"request.timeout.ms"}),
 }
 """Keys that are read into a typed config but have no effect. Their broker synonyms also count as unimplemented."""
 

@@ -303,8 +303,6 @@ class NetworkConfig(NamedTuple):
     """Listeners for admin requests to the controller. They are not advertised to clients."""
     inter_broker_listener_name: str = "PLAINTEXT"
     socket_request_max_bytes: int = 104_857_600
-    socket_send_buffer_bytes: int = 102_400
-    socket_receive_buffer_bytes: int = 102_400
     socket_listen_backlog_size: int = 50
     connections_max_idle_ms: int = 600_000
     stall_timeout_ms: int = 30_000
@@ -333,7 +331,6 @@ class BrokerConfig(NamedTuple):
     min_insync_replicas: int = 1
     auto_create_topics_enable: bool = True
     delete_topic_enable: bool = True
-    message_max_bytes: int = 1_048_588
     fetch_max_bytes: int = 57_671_680
     max_incremental_fetch_session_cache_slots: int = 1_000
     max_request_partition_size_limit: int = 2_000
@@ -346,7 +343,6 @@ class BrokerConfig(NamedTuple):
     metadata_log_max_record_bytes_between_snapshots: int = 20_971_520
     metadata_log_max_snapshot_interval_ms: int = 3_600_000
     metadata_delete_delay_ms: int = 60_000
-    unstable_api_versions_enable: bool = False
     authorizer_class_name: str = ""
     allow_unsupported: tuple[str, ...] = ()
     is_tiering_enabled: bool = False
@@ -419,12 +415,8 @@ class GroupCoordinatorConfig(NamedTuple):
     max_session_timeout_ms: int = 1_800_000
     max_size: int = INT_MAX
     offset_metadata_max_bytes: int = 4_096
-    offset_commit_timeout_ms: int = 5_000
     offsets_topic_num_partitions: int = 50
-    offsets_topic_replication_factor: int = 3
     offsets_topic_segment_bytes: int = 104_857_600
-    offsets_topic_compression_codec: int = 0
-    offsets_load_buffer_size: int = 5_242_880
     offsets_retention_minutes: int = 10_080
     offsets_retention_check_interval_ms: int = 600_000
     rebalance_protocols: tuple[str, ...] = ("classic", "consumer", "streams")

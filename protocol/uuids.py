@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 UUID_SIZE = 16
 ZERO_UUID = bytes(UUID_SIZE)
-ONE_UUID = bytes(15) + b"\x01"
 RESERVED_UUID_COUNT = 100
 
 

@@ -89,8 +89,7 @@ class Checkpointer:
 
     Attributes:
         delete_old_segments: Applies local retention to a partition after its checkpoint, if set.
-        checkpoint_count: Committed rounds.
-        duration_seconds: Their duration.
+        duration_seconds: The duration of each committed round.
         failure_count: Rounds that failed and were retried.
         uploaded_bytes: The size of the registered packs.
         last_error: Why the latest round failed, or None if it succeeded.
@@ -109,7 +108,6 @@ class Checkpointer:
         self._evictable: set[Partition] = set()
         self._has_evictable = asyncio.Event()
         self.delete_old_segments: Callable[[Partition], Awaitable[object]] | None = None
-        self.checkpoint_count = 0
         self.duration_seconds = Histogram()
         self.failure_count = 0
         self.uploaded_bytes = 0
@@ -154,7 +152,7 @@ class Checkpointer:
 
     async def _run_on_demand(self, subset: list[OwnedPartition]) -> None:
         members = set(subset)
-        for _ in range(2):  # the next periodic round may begin at once, and then has all the remaining records
+        for _ in range(2):  # the next periodic round may begin immediately, with all the remaining records
             own_count = sum(capture.record_count for capture in self._periodic_captures if capture.owned in members)
             if 2 * own_count > sum(capture.record_count for capture in self._periodic_captures):
                 self._periodic_round_ended.clear()
@@ -262,7 +260,6 @@ class Checkpointer:
             _apply(capture, segments[capture.owned.id])
             self._evictable.add(capture.owned.partition)
         self._has_evictable.set()
-        self.checkpoint_count += 1
         self.duration_seconds.observe(time.monotonic() - started_s)
         self.uploaded_bytes += sum(pack.size for pack in packs.objects)
         if trim_sequence:

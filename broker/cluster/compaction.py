@@ -56,7 +56,6 @@ class CompactionUploader:
         get_cleaner_offset: Returns the offset below which the cleaner has compacted a local log, if it has.
 
     Attributes:
-        replaced_count: Catalog rows that have been replaced.
         uploaded_bytes: The size of the registered packs.
         failure_count: Uploads that failed and were retried.
     """
@@ -65,7 +64,6 @@ class CompactionUploader:
         self._context = context
         self._get_cleaner_offset = get_cleaner_offset
         self._merged_shapes: dict[TopicIdPartition, tuple[int, int, int]] = {}  # when there was nothing to merge
-        self.replaced_count = 0
         self.uploaded_bytes = 0
         self.failure_count = 0
 
@@ -158,7 +156,6 @@ class CompactionUploader:
                     removed=removed,
                     added=[segment for item in accepted for segment in added[item.owned.id]],
                 )
-                self.replaced_count += len(removed)
                 self.uploaded_bytes += sum(pack.size for pack in packs.objects)
             for item in accepted:  # without yielding, so that the next catalog operation finds all of them applied
                 _apply(item, added[item.owned.id])

@@ -98,9 +98,7 @@ class SharedController(Controller):
         tasks: Owns the background tasks and receives their failures.
 
     Attributes:
-        append_count: The batches that this broker has appended.
         conflict_count: The appends that failed because another broker was first.
-        snapshot_count: The snapshots that this broker has stored.
     """
 
     def __init__(
@@ -126,9 +124,7 @@ class SharedController(Controller):
         self._publish_lock = asyncio.Lock()
         self._snapshot_offset = 0
         self._bytes_since_snapshot = 0
-        self.append_count = 0
         self.conflict_count = 0
-        self.snapshot_count = 0
 
     @property
     def epoch(self) -> int:
@@ -320,7 +316,6 @@ class SharedController(Controller):
             if not await self._database.append_metadata(command_id, image.end_offset, end_offset, batch):
                 operation.may_be_committed = False
                 return False
-            self.append_count += 1
             if self.image.end_offset < end_offset:
                 await self.catch_up()
         if not operation.result.done():
@@ -422,7 +417,6 @@ class SharedController(Controller):
             )
             offset = image.end_offset
             await self._database.save_metadata_snapshot(offset, await self._run_in_executor(encode))
-            self.snapshot_count += 1
         self._snapshot_offset = offset
 
     # --- tasks ---

@@ -100,8 +100,6 @@ class PartitionHost:
         remote_stats: Its `damaged_segments` include those that keep a partition offline.
 
     Attributes:
-        opened_count: The number of times that a partition was opened.
-        released_count: The number of times that a partition was released.
         failover_seconds: The time from election to service of the partitions that were replayed from other WALs.
         open_seconds: The same for the other partitions.
     """
@@ -146,16 +144,9 @@ class PartitionHost:
         self._tasks = context.tasks.create_child()
         self._creations = context.tasks.create_child()  # never cancelled, because their threads would continue
         self._is_closed = False
-        self.opened_count = 0
-        self.released_count = 0
         self.failover_seconds = Histogram()
         self.open_seconds = Histogram()
         partitions.ownership = self
-
-    @property
-    def opening_count(self) -> int:
-        """The number of partitions that this broker leads and is still acquiring or opening."""
-        return len(self._openings)
 
     def count_by_state(self) -> dict[str, int]:
         """Return the number of partitions that are opening, serving, offline and releasing."""
@@ -563,7 +554,6 @@ class PartitionHost:
                 histogram = self.failover_seconds if owned.has_other_sources else self.open_seconds
                 histogram.observe(self._loop.time() - (opening[1] - MAX_REQUEST_DELAY_S))
             self._serve(slot)
-            self.opened_count += 1
             if owned.has_other_sources:
                 self._checkpointer.request()
 
@@ -586,7 +576,6 @@ class PartitionHost:
         end_offsets = {slot.id: _get_own_end_offset(slot) for slot in slots if slot.id.topic_id in topic_ids}
         if end_offsets:
             await self._context.database.release_partitions(end_offsets)
-            self.released_count += len(end_offsets)
         # The next log has the same path, so background work on this one must not outlive it.
         while slots := await collect(slot for slot in slots if not self._try_delete_log(slot)):  # noqa: ASYNC110
             await asyncio.sleep(MAINTENANCE_POLL_INTERVAL_S)

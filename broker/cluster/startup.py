@@ -51,6 +51,11 @@ async def open_cluster(connection: DatabaseConnection, new_cluster_id: str) -> C
 async def claim_store(connection: DatabaseConnection, store: ObjectStore, cluster: ClusterInfo) -> None:
     """Check that the store's prefix belongs to the cluster, or take it if the cluster has none yet.
 
+    Args:
+        connection: Connection to the cluster's database.
+        store: The object store.
+        cluster: The cluster's identity, as stored in the database.
+
     Raises:
         ClusterError: The prefix is not the cluster's.
         StoreRejected: The bucket does not exist, or access is denied.
@@ -148,7 +153,13 @@ async def log_differing_topic_defaults(
 
 
 def find_endpoint_conflicts(image: MetadataImage, node_id: int, endpoints: Iterable[EndpointImage]) -> Iterator[str]:
-    """Yield a warning for each advertised address that would lead clients to the wrong broker."""
+    """Yield a warning for each advertised address that would lead clients to the wrong broker.
+
+    Args:
+        image: Metadata with the other brokers' registrations.
+        node_id: This broker's ID.
+        endpoints: This broker's advertised endpoints.
+    """
     others = [(b.broker_id, e) for b in image.unfenced_brokers() if b.broker_id != node_id for e in b.endpoints]
     for own in endpoints:
         is_loopback = _is_loopback(own.host)

@@ -75,7 +75,7 @@ class WalCapacity:
         return not self._exceeds_limits(RESERVE_BYTES, CHECKPOINT_BATCHES)
 
     def wait(self) -> asyncio.Future[None]:
-        """Return a future that completes, in the order of the calls, once there is room or `is_rejecting` is set."""
+        """Return a future that completes, in call order, once there is capacity or `is_rejecting` is set."""
         return self._queue.wait()
 
     def add_uncommitted(self, size_bytes: int, batch_count: int) -> None:
@@ -102,7 +102,7 @@ class WalCapacity:
         self._update()
 
     def reject_waiters(self) -> None:
-        """End the pause, without making room."""
+        """End the pause, without freeing capacity."""
         self._cancel_timer()
         self.is_rejecting = True
         self._queue.release_all()

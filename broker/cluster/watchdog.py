@@ -50,7 +50,13 @@ async def probe(context: ClusterContext) -> str | None:
 
 
 async def wait_until_probe_passes(context: ClusterContext, cluster_id: str, interval_s: float) -> None:
-    """Probe at an interval, so that a broker that has left does not take partitions only to give them up again."""
+    """Probe at an interval, so that a broker that has left does not take partitions only to give them up again.
+
+    Args:
+        context: Provides the database and the object store to probe.
+        cluster_id: ID of the cluster to rejoin.
+        interval_s: Time between probes.
+    """
     has_logged = False
     while True:
         with suppress(RemoteStorageError):  # the probe reports it

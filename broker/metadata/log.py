@@ -142,6 +142,15 @@ def write_quorum_state(fs: FileSystem, directory: str, state: QuorumState) -> No
 def replay_as_sole_voter(fs: FileSystem, directory: str, cluster_id: str, node_id: int) -> ReplayedMetadata:
     """Replay the log without modifying it, and check that this node may append to it. Blocks on disk I/O.
 
+    Args:
+        fs: File system that holds the log.
+        directory: The metadata partition's directory.
+        cluster_id: Cluster ID for the resulting image.
+        node_id: This node, which must be the only voter.
+
+    Returns:
+        The replayed metadata.
+
     Raises:
         CorruptMetadata: Records are missing or cannot be replayed.
         UnsupportedMetadataVersion: A feature level is not supported.
@@ -520,6 +529,14 @@ def format_metadata_dir(
     The bootstrap file holds the initial feature levels and the records in `credentials`, and the snapshot at offset 0
     holds the voters. Apache Kafka needs both to start without a log. If Kafka has formatted the directory for a static
     quorum, only the bootstrap file exists, and it is kept.
+
+    Args:
+        fs: File system that holds the directory.
+        clock: Source of the batch timestamps.
+        log_dir: The log directory, which receives the bootstrap file.
+        partition_dir: The metadata partition's directory, which receives the snapshot.
+        voter: This node, as the only voter.
+        credentials: Metadata records of the initial SCRAM users.
     """
     fs.make_dirs(partition_dir)
     if fs.exists(f"{log_dir}/{BOOTSTRAP_FILE}"):

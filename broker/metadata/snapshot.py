@@ -100,7 +100,19 @@ def encode_snapshot(
     now_ms: int,
     quorum: QuorumRecords | None = None,
 ) -> bytes:
-    """Encode the contents of a snapshot file. CPU-intensive for large images."""
+    """Encode the contents of a snapshot file. CPU-intensive for large images.
+
+    Args:
+        records: The metadata records of the image.
+        metadata_version: Feature level that selects the record versions.
+        epoch: Leader epoch of the batches.
+        last_timestamp_ms: Timestamp of the last log record that the snapshot contains.
+        now_ms: Timestamp of the batches.
+        quorum: KRaft version and voters, which are written from `kraft.version` 1.
+
+    Returns:
+        The header, data and footer batches.
+    """
     header: list[SnapshotHeaderRecord | KRaftVersionRecord | VotersRecord] = [
         SnapshotHeaderRecord(last_contained_log_timestamp=last_timestamp_ms)
     ]

@@ -33,7 +33,7 @@ class PendingLogins:
         Args:
             listener_name: The listener of a new connection that exceeds a limit.
             host: Its client's address.
-            is_listener_full: Whether only a connection of the same listener can make room.
+            is_listener_full: Whether only closing a connection of the same listener frees a slot.
 
         Returns:
             Whether a connection was closed.

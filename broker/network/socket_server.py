@@ -359,7 +359,7 @@ class SocketServer:
         return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
 
     def _evict_pending_login(self, host: str, listener_name: str) -> bool:
-        """Try to make room for a new connection. Nothing makes room for an address that has reached its own limit."""
+        """Try to free a slot for a new connection, unless its address has reached its own limit."""
         limits = self._limits
         if self._counts_by_host[host] >= self._limits_per_host.get(host, limits.max_connections_per_ip):
             return False

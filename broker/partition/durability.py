@@ -107,7 +107,7 @@ class PartitionWal(Protocol[P_contra]):
         """Wait, for a limited time, until a producer may try to append. It must then do so without suspending."""
 
     def accepts_append(self, is_from_client: bool) -> bool:
-        """Return whether there is room for another batch. Coordinators may use a reserve."""
+        """Return whether there is capacity for another batch. Coordinators may use a reserve."""
 
     def append(self, partition: P_contra, batch: Buffer, base_offset: int, end_offset: int) -> None:
         """Queue a copy of a batch, as it was written to the local log, for the next possible commit."""
@@ -245,6 +245,14 @@ def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:
 
 async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T]) -> T:
     """Await an operation for a Produce request, and count the request's memory against an isolated disk meanwhile.
+
+    Args:
+        disk: The disk that the operation waits for.
+        request_bytes: Memory that the request holds while it waits.
+        operation: The disk operation.
+
+    Returns:
+        The operation's result.
 
     Raises:
         StorageFailure: The disk is slow and its share of request memory is used up. The operation was cancelled.

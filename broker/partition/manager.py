@@ -74,6 +74,11 @@ class PartitionOwnership(Protocol):
     async def delete_damaged_records(self, tp: TopicPartition, offset: int, timeout_s: float) -> bool:
         """Reopen a partition from `offset` if a damaged segment that ends there keeps it offline.
 
+        Args:
+            tp: The offline partition.
+            offset: The new log start offset.
+            timeout_s: Maximum time to wait for the partition to open.
+
         Returns:
             Whether `offset` has become the log start offset in time.
         """

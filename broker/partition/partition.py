@@ -189,6 +189,12 @@ class Partition:
 
         If this broker is the leader in a new epoch, the log records that the epoch starts at the current log end
         offset.
+
+        Args:
+            leader_id: Node ID of the leader, or -1 if there is none.
+            leader_epoch: The current leader epoch.
+            isr: Node IDs of the in-sync replicas.
+            replica_count: Number of assigned replicas.
         """
         if leader_epoch > self.leader_epoch and leader_id == self._node_id:
             self.log.assign_epoch(leader_epoch)

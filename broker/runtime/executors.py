@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 IO_THREADS_PER_DIR = 4
-"""Enough for a flush, a checkpoint write and two uncached reads at once. More would only queue at the disk."""
+"""Enough for a flush, a checkpoint write and two uncached reads in parallel. More would only queue at the disk."""
 
 MAX_CPU_THREADS = 8
 """Bounds the memory of concurrent decompressions on hosts with many cores."""

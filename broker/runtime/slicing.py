@@ -18,7 +18,7 @@ MAX_SUSPENDED_CALLS = 1_024
 
 
 class TimeSlice:
-    """Tells a loop when to yield with `await asyncio.sleep(0)`. A loop of a few steps never reads the clock."""
+    """Decides when a loop yields with `await asyncio.sleep(0)`. A loop of a few steps never reads the clock."""
 
     __slots__ = ("_end_ns", "_step_count")
 

@@ -65,7 +65,7 @@ class SaslListener(NamedTuple):
 
 
 class State(Enum):
-    """What a connection expects next."""
+    """The stage of a SASL exchange, which determines the next request that is accepted."""
 
     INITIAL = auto()
     HANDSHAKE = auto()

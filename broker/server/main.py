@@ -68,7 +68,7 @@ class StartupListener(Protocol):
         """
 
 
-class ConsoleStartupListener:
+class StderrStartupListener:
     """The default StartupListener, which reports a startup failure on standard error."""
 
     def on_starting(self, broker: Broker) -> None:
@@ -95,7 +95,7 @@ def run(resolver: ConfigResolver, listener: StartupListener | None = None) -> in
     set_gil_switch_interval()
     configure_logging(sys.stdout)
     set_initial_levels(build_broker_config(resolver).logger_levels)
-    status = uvloop.run(_serve(resolver, listener or ConsoleStartupListener()))
+    status = uvloop.run(_serve(resolver, listener or StderrStartupListener()))
     logging.shutdown()
     return status
 

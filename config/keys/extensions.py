@@ -286,7 +286,7 @@ KEYS: tuple[ConfigKey, ...] = (
         True,
         None,
         MEDIUM,
-        "Whether the HTTP server serves the console at /.",
+        "Whether the HTTP server serves the web console at /.",
     ),
     broker_key(
         "odradek.http.data.access",

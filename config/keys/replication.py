@@ -1,7 +1,7 @@
 """Broker configs for replication, quotas and metrics.
 
-Odradek runs as a single node, so many of these keys are accepted only for compatibility, and their descriptions say
-what they do in Kafka. They are listed in docs/reference/config-no-effect.md.
+Odradek brokers do not replicate, so many of these keys are accepted only for compatibility, and their descriptions
+cover Kafka's behaviour. They are listed in docs/reference/config-no-effect.md.
 """
 
 from __future__ import annotations

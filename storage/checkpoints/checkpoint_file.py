@@ -39,7 +39,16 @@ logger = logging.getLogger(__name__)
 
 
 def read_bounded(fs: FileSystem, path: str, max_bytes: int = MAX_METADATA_FILE_BYTES) -> bytes:
-    """Return the contents of the file at `path`, or raise CorruptCheckpoint if it has more than `max_bytes`."""
+    """Return the contents of a small file. Blocks on disk I/O.
+
+    Args:
+        fs: File system that holds the file.
+        path: Path of the file.
+        max_bytes: Largest accepted file size.
+
+    Raises:
+        CorruptCheckpoint: The file is larger than `max_bytes`.
+    """
     if fs.file_size(path) > max_bytes:
         raise CorruptCheckpoint(path, f"is larger than {max_bytes} bytes")
     return fs.read_file(path)
@@ -54,7 +63,13 @@ def move_aside(fs: FileSystem, directory: str, name: str) -> None:
 
 
 def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
-    """Atomically and durably replace the file at `path` with `content`. Blocks on disk I/O."""
+    """Atomically and durably replace a file. Blocks on disk I/O.
+
+    Args:
+        fs: File system that holds the file.
+        path: Path of the file, which need not exist.
+        content: The new contents.
+    """
     tmp_path = path + TMP_SUFFIX
     fs.write_file(tmp_path, content)
     fs.rename(tmp_path, path)

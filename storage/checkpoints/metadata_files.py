@@ -23,7 +23,6 @@ from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE, META_PROPERTIES, PARTITION_METADATA, parse_segment_file
 
 CLEAN_SHUTDOWN_VERSION = 0
-UNKNOWN_BROKER_EPOCH = -1
 
 
 def write_clean_shutdown(fs: FileSystem, directory: str, broker_epoch: int) -> None:
@@ -63,15 +62,6 @@ def remove_clean_shutdown(fs: FileSystem, directory: str) -> bool:
     fs.unlink(os.path.join(directory, CLEAN_SHUTDOWN_FILE))
     fs.sync_dir(directory)
     return True
-
-
-def read_broker_epoch(fs: FileSystem, directory: str) -> int:
-    """Return the broker epoch in the clean shutdown file, or -1 if it is missing or has an older format."""
-    try:
-        content = json.loads(read_bounded(fs, os.path.join(directory, CLEAN_SHUTDOWN_FILE)))
-        return int(content["brokerEpoch"])
-    except (FileNotFoundError, CorruptCheckpoint, ValueError, KeyError, TypeError):
-        return UNKNOWN_BROKER_EPOCH
 
 
 def holds_log(fs: FileSystem, path: str) -> bool:

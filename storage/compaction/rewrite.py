@@ -164,7 +164,6 @@ class _Cleaner:
                 records_written=self._records_written,
                 keyless_records=self._keyless_records,
                 map_build_ns=map_build_ns,
-                total_ns=self._clock.monotonic_ns() - self._started_ns,
             )
         return CleaningResult(task.tp, task.truncation_count, tuple(groups), end_offset, stats)
 

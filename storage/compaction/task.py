@@ -97,7 +97,6 @@ class CleaningStats(NamedTuple):
     records_written: int
     keyless_records: int  # records dropped because they have no key
     map_build_ns: int
-    total_ns: int
 
 
 class CleaningResult(NamedTuple):

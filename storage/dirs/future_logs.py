@@ -58,6 +58,11 @@ class FutureLogManager:
         Its directory entry becomes durable with the next `LogDir.sync` or its first flush. The caller must drop the
         result if the partition is deleted or either directory fails concurrently.
 
+        Args:
+            tp: The partition to move.
+            log_dir: The destination directory.
+            config: The partition's log config.
+
         Raises:
             LogClosed: The partition has no current log, or it is already in `log_dir`.
             StorageFailure: No future log was created. The caller must take the directory offline on the event loop

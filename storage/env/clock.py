@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import time
 from typing import Protocol
 
@@ -74,20 +73,3 @@ class SystemRng:
             count: Length of the result.
         """
         return os.urandom(count)
-
-
-class SeededRng:
-    """A deterministic random number generator; equal seeds produce equal sequences."""
-
-    __slots__ = ("_random",)
-
-    def __init__(self, seed: int) -> None:
-        self._random = random.Random(seed)
-
-    def int32(self) -> int:
-        """Return a uniform signed 32-bit integer."""
-        return self._random.getrandbits(32) - (1 << 31)
-
-    def random_bytes(self, count: int) -> bytes:
-        """Return `count` pseudorandom bytes."""
-        return self._random.randbytes(count)

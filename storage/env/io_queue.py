@@ -10,7 +10,7 @@ The files therefore lag behind the logs, as if the process had been killed a lit
 only after `notify` reports it as written, and other threads wait for earlier operations before they use the directory.
 
 The event loop also waits for its writes once per iteration, but only as long as writes to the page cache should take.
-If both threads ran at once, they would exchange the GIL at every system call, which costs more than the writes.
+If both threads ran in parallel, they would exchange the GIL at every system call, which costs more than the writes.
 
 An asynchronous operation cannot report an error to its caller. The queue retries it on a full disk, and otherwise
 fails the directory. Writes and file creations that find no space are postponed, so that reads and deletions can

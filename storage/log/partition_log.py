@@ -38,7 +38,6 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.tiering import attach_remote_log, find_remote_retention_start
 from odradek.storage.log.timestamp_search import (
     RecordTimestampLookup,
-    TimestampAndOffset,
     TimestampSearch,
     plan_max_timestamp_search,
     plan_timestamp_search,
@@ -480,37 +479,6 @@ class PartitionLog:
         for segment in self._state.segments:
             if not segment.is_active and not segment.has_pending_writes and should_check(segment):
                 yield SegmentCheck(self._state, segment)
-
-    def offset_for_timestamp(self, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
-        """Find the first record at or after a timestamp. Blocks on disk I/O.
-
-        Args:
-            timestamp: Target time in epoch milliseconds.
-            max_offset: Exclusive upper bound of the result.
-
-        Returns:
-            The first record at or after the timestamp, or None if there is none.
-
-        Raises:
-            LogClosed: The log is closed.
-        """
-        search = self.plan_timestamp_search(timestamp, max_offset=max_offset)
-        return search.run() if search is not None else None
-
-    def offset_of_max_timestamp(self, max_offset: int) -> TimestampAndOffset | None:
-        """Find the record with the largest timestamp. Blocks on disk I/O.
-
-        Args:
-            max_offset: Exclusive upper bound of the result.
-
-        Returns:
-            The first record with the largest timestamp, or None if it is out of bounds or the log is empty.
-
-        Raises:
-            LogClosed: The log is closed.
-        """
-        search = self.plan_max_timestamp_search(max_offset)
-        return search.run() if search is not None else None
 
     def plan_timestamp_search(self, timestamp: int, *, max_offset: int) -> TimestampSearch | None:
         """Plan a search for the first record at or after a timestamp.

@@ -3,7 +3,7 @@
 The log start offset is the start of both tiers, and the local log start offset that of the local segments. The records
 in between are only in the remote tier. Two things that a log otherwise derives from its segments must then be stored:
 
-- The log start offset is always checkpointed, and the first segment's file name says nothing about it.
+- The log start offset is always checkpointed, and is independent of the first segment's file name.
 - The producer snapshot at the first segment's base offset is the only local record of the earlier producers.
 
 Source: Kafka's UnifiedLog and RemoteLogManager.

@@ -84,7 +84,13 @@ def list_damaged(fs: FileSystem, partition_dir: str) -> set[int]:
 
 
 def unmark_damaged(fs: FileSystem, partition_dir: str, base_offsets: Collection[int]) -> None:
-    """Durably undo `mark_damaged` for the `base_offsets` in `partition_dir`."""
+    """Durably undo `mark_damaged`.
+
+    Args:
+        fs: File system that holds the partition.
+        partition_dir: The partition's directory.
+        base_offsets: Base offsets of the marked segments.
+    """
     for base_offset in base_offsets:
         fs.unlink(os.path.join(partition_dir, QUARANTINE_DIR, f"{_MARKER_PREFIX}{base_offset}"))
     if base_offsets:

@@ -13,11 +13,12 @@ from pathlib import Path
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER, HEADER_SIZE, BatchHeader, compute_crc, patch_offset_and_epoch
 from odradek.protocol.records.crc import crc32c
-from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.bench.load import MEBIBYTE, Result
+from tests.support.sim.rng import SeededRng
 
 READ_BUFFER_BYTES = MEBIBYTE
 SCENARIOS = (

@@ -26,7 +26,7 @@ LOGIN_ERRORS = {
     Java: ("SaslAuthenticationException", "SslAuthenticationException"),
     FranzGo: ("SASL_AUTHENTICATION_FAILED", "tls: "),
 }
-"""What each client raises or logs for rejected SASL credentials, and for a rejected certificate."""
+"""The error that each client raises or logs for rejected SASL credentials, and for a rejected certificate."""
 
 
 @pytest.fixture(

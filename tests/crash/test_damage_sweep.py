@@ -14,7 +14,7 @@ from odradek.config.builders import build_broker_config
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.testing._server import load_embedded_config
@@ -36,6 +36,7 @@ from tests.support.damage import (
     reported_offsets,
     write_image,
 )
+from tests.support.sim.rng import SeededRng
 from tests.support.transactions import without_aborted
 
 SEED = 18

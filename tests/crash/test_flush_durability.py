@@ -14,12 +14,22 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import LogConfig
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.crash.test_log_crashes import FixedClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sim.logs import NOW, TP, append, append_marker, batch, batch_headers, read_all, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    append,
+    append_marker,
+    batch,
+    batch_headers,
+    offset_for_timestamp,
+    read_all,
+    read_base_offsets,
+)
+from tests.support.sim.rng import SeededRng
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=4 * SIZE, index_interval_bytes=10 * SIZE, segment_index_bytes=1200)
@@ -87,7 +97,7 @@ def append_batches(log: PartitionLog, count: int, *, epoch: int = 0) -> None:
 
 def assert_timestamp_lookups(log: PartitionLog) -> None:
     for offset in range(log.log_end_offset):
-        found = log.offset_for_timestamp(NOW + offset, max_offset=log.log_end_offset)
+        found = offset_for_timestamp(log, NOW + offset, max_offset=log.log_end_offset)
         assert found is not None and found.offset == offset, (offset, found)
 
 
@@ -204,7 +214,7 @@ def test_flush_syncs_closed_indexes(disk, is_recovered):
     log.roll()
 
     def check(recovered: PartitionLog) -> None:
-        found = recovered.offset_for_timestamp(NOW + 5, max_offset=4)
+        found = offset_for_timestamp(recovered, NOW + 5, max_offset=4)
         assert found is not None and found.offset == 1
 
     disk.after_power_failures(check, config)

@@ -19,12 +19,12 @@ import pytest
 
 from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offsets
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, read_all
+from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, offset_for_timestamp, read_all
+from tests.support.sim.rng import SeededRng
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=6 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=1200)
@@ -169,7 +169,7 @@ def check_recovered_log(root: str, guarantees: Guarantees, reference: list[bytes
         expected_epochs.setdefault(header.partition_leader_epoch, first)
     assert log.epoch_entries() == sorted(expected_epochs.items()), context
     for offset in offsets:
-        assert log.offset_for_timestamp(NOW + offset, max_offset=log.log_end_offset).offset == offset, context
+        assert offset_for_timestamp(log, NOW + offset, max_offset=log.log_end_offset).offset == offset, context
     end = log.log_end_offset
     append(log, timestamp=NOW + end, epoch=max(log.latest_epoch, 1))
     log.close()

@@ -18,12 +18,12 @@ from odradek.broker.metadata.log import MetadataLog, Voter, format_metadata_dir
 from odradek.broker.metadata.snapshot import MetadataRetention, snapshot_deletion_reason
 from odradek.config.views import LogConfig
 from odradek.protocol.stored.cluster import TopicRecord
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
+from tests.support.sim.rng import SeededRng
 
 VOTER = Voter(1, b"directory of one")
 TP = TopicPartition("__cluster_metadata", 0)

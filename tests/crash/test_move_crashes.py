@@ -18,7 +18,6 @@ import pytest
 
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
@@ -28,6 +27,7 @@ from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import append, batch, batch_headers
 from tests.support.sim.moves import begin_move, catch_up
+from tests.support.sim.rng import SeededRng
 
 STRIDE = int(os.environ.get("STRIDE", "3"))
 SEEDS = range(4)

@@ -19,12 +19,12 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import patch_offset_and_epoch
 from odradek.protocol.records.control import build_marker
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all
+from tests.support.sim.rng import SeededRng
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=8 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=600)

@@ -16,7 +16,6 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import has_valid_crc, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.compaction.task import CleaningResult
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.swap import remove_temp_files
@@ -24,6 +23,7 @@ from tests.crash.test_log_crashes import FixedClock
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_batches, stored_records
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append_marker, read_all
+from tests.support.sim.rng import SeededRng
 
 CONFIG = LogConfig(
     segment_bytes=700,

@@ -42,7 +42,6 @@ from odradek.protocol.stored import framing
 from odradek.protocol.stored.cluster import RECORDS
 from odradek.storage.checkpoints import checkpoint_file, metadata_files
 from odradek.storage.compaction.batches import rebuild_batch
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import CorruptCheckpoint, CorruptSnapshot, StorageError
 from odradek.storage.log.partition_log import PartitionLog
@@ -54,7 +53,8 @@ from tests.fuzz.remote import fuzz_remote, remote_seeds
 from tests.fuzz.sasl import fuzz_sasl, sasl_seeds
 from tests.support import batches
 from tests.support.sim import compaction, logs
-from tests.support.sim.logs import NOW
+from tests.support.sim.logs import NOW, offset_for_timestamp, offset_of_max_timestamp
+from tests.support.sim.rng import SeededRng
 
 _FAST_DECODERS = {ApiKey.PRODUCE: decode_produce_request, ApiKey.FETCH: decode_fetch_request}
 _CONFIGS = (
@@ -175,11 +175,6 @@ def _file_decoders() -> list[tuple[Callable[[bytes], object], type[Exception], l
         ),
         (_from_file(checkpoint_file.read_offsets), CorruptCheckpoint, [b"0\n1\ntopic 0 5\n"]),
         (_from_file(checkpoint_file.read_leader_epochs), CorruptCheckpoint, [b"0\n2\n0 0\n1 5\n"]),
-        (
-            _from_file(metadata_files.read_broker_epoch),
-            CorruptCheckpoint,
-            [b'{"version":0,"brokerEpoch":1}', b'{"brokerEpoch":1e99}'],
-        ),
         (_from_file(metadata_files.read_partition_metadata), CorruptCheckpoint, [b"version: 0\ntopic_id: " + uuid]),
         (
             _from_file(metadata_files.read_meta_properties),
@@ -254,8 +249,8 @@ def fuzz_partition(data: bytes) -> None:
         for step in (
             partial(log.advance_high_watermark, end),
             *(partial(_read, log, offset) for offset in (0, 3, 6)),
-            partial(log.offset_for_timestamp, NOW + 2, max_offset=end),
-            partial(log.offset_of_max_timestamp, end),
+            partial(offset_for_timestamp, log, NOW + 2, max_offset=end),
+            partial(offset_of_max_timestamp, log, end),
             partial(compaction.clean, log, _FS, _CLOCK),
             log.close,
         ):

@@ -9,7 +9,7 @@ import pytest
 from odradek.broker.metadata.controller.configs import ConfigRecord
 from odradek.broker.metadata.log import MetadataLog, Voter
 from odradek.config.views import LogConfig
-from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
@@ -19,6 +19,7 @@ from tests.support.admin import BROKER, DELETE, SET, TOPIC, describe_configs, in
 from tests.support.broker import BrokerProcess
 from tests.support.disk import partition_dir
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.sim.rng import SeededRng
 
 MESSAGE_TOO_LARGE = 10
 CODEC_MASK, GZIP = 0x07, 1

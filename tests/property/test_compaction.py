@@ -25,11 +25,11 @@ from odradek.protocol.records.batch import has_valid_crc, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import Record, iter_records
 from odradek.storage.compaction.offset_map import SLOT_BYTES
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, clean
-from tests.support.sim.logs import NOW, TP, append_marker, read_all
+from tests.support.sim.logs import NOW, TP, append_marker, offset_for_timestamp, read_all
+from tests.support.sim.rng import SeededRng
 
 DELETE_RETENTION_MS = 1000
 PRODUCERS = (1, 2)
@@ -282,7 +282,7 @@ class Driver:
             result.region.release()
             assert header.last_offset >= offset and header.base_offset <= next_offset
         for record in remaining:
-            match = log.offset_for_timestamp(record.timestamp, max_offset=log.log_end_offset)
+            match = offset_for_timestamp(log, record.timestamp, max_offset=log.log_end_offset)
             assert match is not None and match.offset <= record.offset and match.timestamp >= record.timestamp
         log.close()
 

@@ -22,13 +22,13 @@ from odradek.config.views import LONG_MAX, LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.storage.delivery import watermark
 from odradek.storage.delivery.search import PendingBatchSearch
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import TP, batch
+from tests.support.sim.rng import SeededRng
 
 UNCERTAINTIES = (1, 250, 5000)
 MAX_DELAY_MS = 20_000

@@ -13,13 +13,13 @@ from odradek.broker.remote import topic_catalog
 from odradek.broker.remote.topic_catalog import TopicBasedCatalog
 from odradek.config.views import LogConfig, LogManagerConfig
 from odradek.protocol.records.batch import parse_header, patch_offset_and_epoch
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.remote import catalog_log
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION
 from odradek.storage.remote.layout import make_segment_id
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from tests.support.log_dir_moves import LogDirMoveHarness
 from tests.support.partition_host import NODE_ID, NOW_MS, topic_id_for
+from tests.support.sim.rng import SeededRng
 
 PARTITION = TopicIdPartition(topic_id_for("t"), "t", 0)
 SEGMENT_RECORDS = 1000

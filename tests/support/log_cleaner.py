@@ -16,10 +16,10 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.compaction.task import CleaningProgress
-from odradek.storage.env.clock import SeededRng
 from tests.support.partition_host import NOW_MS, PartitionHost
 from tests.support.sim.compaction import stored_records
 from tests.support.sim.logs import read_all
+from tests.support.sim.rng import SeededRng
 
 COMPACT = LogConfig(cleanup_policy=frozenset({"compact"}), file_delete_delay_ms=0)
 

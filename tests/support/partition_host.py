@@ -32,12 +32,12 @@ from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.config.views import ListenerConfig, LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
+from tests.support.sim.rng import SeededRng
 
 NODE_ID = 1
 OTHER_ID = 2

@@ -2,7 +2,7 @@
 
 Each `plan_*` function returns the metadata records for the controller to append, and changes no state.
 
-If a replica is stored in a different directory than the metadata says, the metadata is corrected. A partition in an
+If a replica is stored outside the directory that the metadata names, the metadata is corrected. A partition in an
 offline directory has no leader. Its last ISR member stays in the ISR and is re-elected when the directory is online
 again.
 

@@ -135,7 +135,7 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     action = require_one_action(parser, options, *ACTIONS)
     if action == "generate":
-        parser.error("--generate is not supported: it requires multiple brokers")
+        parser.error("--generate is not supported: use kafka-reassign-partitions.sh")
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS_BY_OPTION)
     if options.throttle is not None:
         parser.error("--throttle is not supported: there is no inter-broker replication")

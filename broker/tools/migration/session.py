@@ -38,7 +38,7 @@ _FENCE_TOOLS: Final = f"""
 
 
 class MigrationError(Exception):
-    """The migration cannot run. The message says what the operator can do."""
+    """The migration cannot run. The message includes the remedy."""
 
 
 class MigrationSummary(NamedTuple):

@@ -12,7 +12,7 @@ from odradek.storage.segment.quarantine import quarantine
 
 
 class RepairError(Exception):
-    """A directory or log cannot be repaired. The message says what the operator can do."""
+    """A directory or log cannot be repaired. The message includes the remedy."""
 
 
 class Change(NamedTuple):

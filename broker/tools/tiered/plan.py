@@ -42,7 +42,7 @@ _UNKNOWN_TOPIC_CONFIGS = {
 
 
 class RestoreError(Exception):
-    """The restore cannot run. The message says what the operator can do."""
+    """The restore cannot run. The message includes the remedy."""
 
 
 @dataclass(slots=True)

@@ -1,7 +1,7 @@
 """Runs an embedded broker in a thread with its own event loop.
 
 Signal handlers, resource limits and interpreter settings are left unchanged, except that `ignore_throw_deprecation` may
-add a warning filter. Log messages go to the application's logging handlers and to the broker's console.
+add a warning filter. Log messages go to the application's logging handlers and to the web console.
 """
 
 from __future__ import annotations

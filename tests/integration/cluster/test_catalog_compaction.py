@@ -23,7 +23,15 @@ from odradek.storage.types import AppendOrigin, TopicPartition
 from tests.integration.cluster.test_checkpoints import CACHE, Node, TakeOver, take_over
 from tests.support.remote_reader import wait_for
 from tests.support.sim.compaction import clean, plan_cleaning, stored_batches
-from tests.support.sim.logs import NOW, batch, file_names, read_all, run_retention, search_until_caught_up
+from tests.support.sim.logs import (
+    NOW,
+    batch,
+    file_names,
+    offset_for_timestamp,
+    read_all,
+    run_retention,
+    search_until_caught_up,
+)
 
 __all__ = ["take_over"]
 
@@ -240,7 +248,7 @@ async def test_hydration_rejects_damaged_downloads_and_builds_valid_indexes(
     path.write_bytes(pack)
     await hydrator.prepare_log(owned)
     assert read_all(log) == content
-    assert log.offset_for_timestamp(NOW + 5, max_offset=7).offset == 5
+    assert offset_for_timestamp(log, NOW + 5, max_offset=7).offset == 5
     caplog.clear()
     SegmentCheck(log.state, log.state.segments.first()).run()
     assert not caplog.records

@@ -25,7 +25,6 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ClusterConfig, LogConfig
 from odradek.protocol.records.control import build_marker
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.errors import CorruptRecord, RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
@@ -34,7 +33,17 @@ from odradek.storage.types import AppendOrigin
 from tests.support.partition_host import NODE_ID, PartitionHost, topic_id_for
 from tests.support.postgres import Postgres
 from tests.support.remote_reader import TieredHost, wait_for
-from tests.support.sim.logs import NOW, TP, batch, batch_headers, read_all, run_retention
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    batch,
+    batch_headers,
+    offset_for_timestamp,
+    offset_of_max_timestamp,
+    read_all,
+    run_retention,
+)
+from tests.support.sim.rng import SeededRng
 
 CACHE = LogConfig(is_cache=True, segment_bytes=1000, index_interval_bytes=100, retention_ms=-1, local_retention_bytes=0)
 
@@ -120,9 +129,9 @@ class Node:
 
     async def checkpoint_all(self) -> None:
         """Run a periodic round, which must have something to do."""
-        count = self.checkpointer.checkpoint_count
+        count = self.checkpointer.duration_seconds.count
         self.checkpointer.request()
-        await wait_for(lambda: self.checkpointer.checkpoint_count > count or self.failures)
+        await wait_for(lambda: self.checkpointer.duration_seconds.count > count or self.failures)
         assert not self.failures
 
     async def count_wal_rows(self) -> int:
@@ -248,22 +257,22 @@ async def test_restored_log_equals_an_uninterrupted_one(
     await compare_remote_reads()
     search, end_offset = node.reader.timestamps, expected.log_end_offset
     for timestamp in range(NOW, NOW + 1100, 50):
-        reference = expected.offset_for_timestamp(timestamp, max_offset=end_offset)
+        reference = offset_for_timestamp(expected, timestamp, max_offset=end_offset)
         assert await search.find_offset(owned.partition, timestamp) == reference
-    assert await search.find_max_timestamp(owned.partition, 0) == expected.offset_of_max_timestamp(end_offset)
+    assert await search.find_max_timestamp(owned.partition, 0) == offset_of_max_timestamp(expected, end_offset)
     expected.close()
 
 
 async def test_idle_partitions_cost_nothing_but_inherited_ones_are_checkpointed(take_over: TakeOver) -> None:
     node = await take_over()
     await node.checkpointer.checkpoint([await node.open()])
-    assert node.checkpointer.checkpoint_count == 0
+    assert node.checkpointer.duration_seconds.count == 0
     node = await take_over()
     owned = await node.open()
     await node.checkpoint_all()
     assert (await node.database.read_partitions([owned.id]))[owned.id].source_writers == [node.database.writer.id]
     await node.checkpointer.checkpoint([owned])
-    assert (node.checkpointer.checkpoint_count, node.checkpointer.uploaded_bytes) == (1, 0)
+    assert (node.checkpointer.duration_seconds.count, node.checkpointer.uploaded_bytes) == (1, 0)
 
 
 async def test_small_slices_share_a_pack_and_need_one_download(

@@ -24,7 +24,7 @@ from odradek.broker.cluster.writer import parse_object_key
 from odradek.broker.remote.store import ObjectStore
 from odradek.config.views import LogConfig
 from odradek.protocol.records.control import build_marker
-from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.clock import SystemClock
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.layout import INDEXES_SUFFIX, LOG_SUFFIX, MANIFEST_SUFFIX, segment_key
@@ -34,6 +34,7 @@ from tests.support.cluster import ClusterFactory
 from tests.support.partition_host import NODE_ID
 from tests.support.raw_client import eventually
 from tests.support.sim.logs import NOW, TP, batch, batch_headers, read_all, remote_segment, run_retention
+from tests.support.sim.rng import SeededRng
 from tests.support.tiered import append_numbered, read_numbered
 
 __all__ = ["take_over"]

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from odradek.storage.segment.names import CLEANED_SUFFIX, PARTITION_METADATA, SWAP_SUFFIX
 from tests.support.sim.log_model import replay, stored_batches
 from tests.support.sim.log_simulation import LogSimulation, read_bytes
+from tests.support.sim.logs import offset_for_timestamp
 
 
 def check_log(sim: LogSimulation, *, full: bool) -> None:
@@ -78,7 +79,7 @@ def _check_timestamp_lookups(sim: LogSimulation) -> None:
     times = [record.timestamp for batch in sim.model.stored for record in batch.records]
     for timestamp in sim.rng.sample(times, min(12, len(times))):
         for target in (timestamp, timestamp + 1):
-            result = sim.log.offset_for_timestamp(target, max_offset=sim.model.high_watermark)
+            result = offset_for_timestamp(sim.log, target, max_offset=sim.model.high_watermark)
             expected = sim.model.find_by_timestamp(target)
             actual = None if result is None else (result.timestamp, result.offset)
             assert actual == (None if expected is None else (expected.timestamp, expected.offset)), (

@@ -15,12 +15,12 @@ from odradek.config.views import LONG_MAX, LogConfig
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.log_model import LogModel, StoredBatch, replay, stored_batches
 from tests.support.sim.logs import NOW, TP
+from tests.support.sim.rng import SeededRng
 
 IDEMPOTENT_PRODUCER_IDS, TRANSACTIONAL_PRODUCER_IDS = (1, 2), (11, 12, 13)
 TOPIC_ID = bytes(range(16))

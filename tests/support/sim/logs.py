@@ -11,6 +11,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.timestamp_search import TimestampAndOffset
 from odradek.storage.log.upload import find_next_upload
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.types import AppendOrigin, TopicPartition
@@ -27,6 +28,18 @@ def append(log: PartitionLog, count: int = 1, *, epoch: int = 0, **options) -> A
     result = log.append(batch(count, **options), leader_epoch=epoch)
     log.advance_high_watermark(log.log_end_offset)
     return result
+
+
+def offset_for_timestamp(log: PartitionLog, timestamp: int, *, max_offset: int) -> TimestampAndOffset | None:
+    """Plan and run the search for the first record at or after a timestamp."""
+    search = log.plan_timestamp_search(timestamp, max_offset=max_offset)
+    return search.run() if search is not None else None
+
+
+def offset_of_max_timestamp(log: PartitionLog, max_offset: int) -> TimestampAndOffset | None:
+    """Plan and run the search for the record with the largest timestamp."""
+    search = log.plan_max_timestamp_search(max_offset)
+    return search.run() if search is not None else None
 
 
 def append_marker(

@@ -21,11 +21,12 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ListenerConfig, LogConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import RESPONSES
-from odradek.storage.env.clock import Clock, SeededRng, SystemClock
+from odradek.storage.env.clock import Clock, SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.support.metrics import MetricsHarness, build_metrics_harness
+from tests.support.sim.rng import SeededRng
 
 NODE_ID = 1
 CLUSTER_ID = "MkU3OEVBNTcwNTJENDM2Qg"

@@ -40,8 +40,6 @@ READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "z
     "delivery_mode",
     "max_compaction_lag_ms",
 }
-# Keys that are read through a different config class.
-READ_ELSEWHERE = {"message.max.bytes"}
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {
     "offsets.retention.check.interval.ms",
@@ -65,7 +63,7 @@ def is_referenced(field: str) -> bool:
 
 @pytest.mark.parametrize("view", CONFIG_CLASSES)
 def test_unread_keys_are_marked_as_having_no_effect(view: str) -> None:
-    used = {name for _, name in find_implemented_keys()} - READ_ELSEWHERE - AMBIGUOUS_KEYS
+    used = {name for _, name in find_implemented_keys()} - AMBIGUOUS_KEYS
     marked_wrongly = {
         name
         for field in field_names(view)

@@ -2,12 +2,12 @@
 
 import pytest
 
-from odradek.protocol.uuids import ONE_UUID, ZERO_UUID, format_uuid, parse_uuid, random_uuid
+from odradek.protocol.uuids import ZERO_UUID, format_uuid, parse_uuid, random_uuid
 
 
 def test_format_known_uuids() -> None:
     assert format_uuid(ZERO_UUID) == "AAAAAAAAAAAAAAAAAAAAAA"
-    assert format_uuid(ONE_UUID) == "AAAAAAAAAAAAAAAAAAAAAQ"
+    assert format_uuid(bytes(15) + b"\x01") == "AAAAAAAAAAAAAAAAAAAAAQ"
 
 
 def test_round_trip() -> None:

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import pytest
 
 from odradek.config.views import LogConfig
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.logs import TP
+from tests.support.sim.rng import SeededRng
 
 
 class SettableClock:

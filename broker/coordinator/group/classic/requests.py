@@ -30,7 +30,7 @@ class JoinRequest(NamedTuple):
     requires_known_member_id: bool = True
     """True for v4 and later, where a new dynamic member first gets its id with MEMBER_ID_REQUIRED (KIP-394)."""
     supports_skipping_assignment: bool = True
-    """True for v9 and later, where the response can tell the leader not to compute an assignment (KIP-814)."""
+    """True for v9 and later, where the response can make the leader skip the assignment (KIP-814)."""
     may_describe_topic: Callable[[str], bool] | None = None
     """Restricts the topics that a consumer group's regexes match if this request starts their resolution."""
 

@@ -2,7 +2,7 @@
 
 Processes are used because CRC and record checks are CPU-bound. Each worker is forked, so it inherits the list of logs.
 The parent assigns a log to a worker by sending the log's position in that list over a pipe, and the worker sends back
-progress and results. EOF on the pipe tells the parent that the worker has died.
+progress and results. EOF on the pipe notifies the parent that the worker has died.
 
 Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported with the
 severity "info", and all other damage with the severity "error".

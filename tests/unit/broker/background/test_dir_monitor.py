@@ -11,10 +11,10 @@ import pytest
 from odradek.broker.background.dir_monitor import LogDirMonitor, LogDirReporter
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.log_dir import LogDir
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support.partition_host import NODE_ID, PartitionHost
+from tests.support.sim.rng import SeededRng
 
 
 class FakeController:

@@ -12,13 +12,13 @@ from odradek.broker.background.recovery import MIN_CLOSE_THREADS, PROGRESS_INTER
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import ManualClock
 from tests.support.sim.groups import run_inline
 from tests.support.sim.logs import append, batch
+from tests.support.sim.rng import SeededRng
 
 CONFIG = LogConfig()
 

@@ -10,11 +10,12 @@ import pytest
 
 from odradek.broker.tools.migration.source import SourceLog
 from odradek.config.views import LogConfig
-from odradek.storage.env.clock import SeededRng, SystemClock
+from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.metadata import TopicIdPartition
 from tests.support.sim.logs import NOW, TP, append, batch_headers, remote_segment
+from tests.support.sim.rng import SeededRng
 
 
 @pytest.fixture

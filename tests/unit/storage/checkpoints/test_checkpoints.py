@@ -5,7 +5,6 @@ import pytest
 from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offsets
 from odradek.storage.checkpoints.metadata_files import (
     MetaProperties,
-    read_broker_epoch,
     read_meta_properties,
     read_partition_metadata,
     remove_clean_shutdown,
@@ -77,9 +76,7 @@ def test_clean_shutdown_file_round_trip_and_removal(fs, tmp_path):
     assert not remove_clean_shutdown(fs, directory)
     write_clean_shutdown(fs, directory, 12)
     assert (tmp_path / ".kafka_cleanshutdown").read_bytes() == b'{"version":0,"brokerEpoch":12}'
-    assert read_broker_epoch(fs, directory) == 12
     assert remove_clean_shutdown(fs, directory)
     assert not remove_clean_shutdown(fs, directory)
     (tmp_path / ".kafka_cleanshutdown").write_bytes(b"")
-    assert read_broker_epoch(fs, directory) == -1
     assert remove_clean_shutdown(fs, directory)

@@ -20,7 +20,7 @@ from tests.support.sim.compaction import (
     stored_batches,
     stored_records,
 )
-from tests.support.sim.logs import file_names, read_all
+from tests.support.sim.logs import file_names, offset_for_timestamp, offset_of_max_timestamp, read_all
 from tests.unit.storage.compaction.conftest import COMPACT
 
 CODECS = range(5)
@@ -423,9 +423,9 @@ def test_index_lookups_work_after_cleaning_and_restart(open_log, put, fs, clock)
             assert header.base_offset <= next(record.offset for record in retained if record.offset >= offset)
         for timestamp in range(clock.now, clock.now + 101):
             expected = next(record for record in retained if record.timestamp >= timestamp)
-            found = log.offset_for_timestamp(timestamp, max_offset=log.log_end_offset)
+            found = offset_for_timestamp(log, timestamp, max_offset=log.log_end_offset)
             assert (found.timestamp, found.offset) == (expected.timestamp, expected.offset)
-        assert log.offset_of_max_timestamp(log.log_end_offset).offset == 120
+        assert offset_of_max_timestamp(log, log.log_end_offset).offset == 120
 
     check(log)
     log.close()

@@ -10,7 +10,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.swap import SegmentSwap
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_records
-from tests.support.sim.logs import file_names, read_all
+from tests.support.sim.logs import file_names, offset_for_timestamp, read_all
 from tests.unit.storage.compaction.conftest import COMPACT
 
 
@@ -44,7 +44,7 @@ def test_log_is_fully_readable_after_each_step(dirty_log, fs, clock):
         for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit, swap.sync):
             step()
             assert {record.key: record for record in stored_records(read_all(log))} == newest, step
-            assert log.offset_for_timestamp(clock.now, max_offset=log.log_end_offset) is not None
+            assert offset_for_timestamp(log, clock.now, max_offset=log.log_end_offset) is not None
     assert len(stored_records(read_all(log))) == 5
 
 

@@ -22,6 +22,8 @@ from tests.support.sim.logs import (
     batch,
     batch_headers,
     delivery_state,
+    offset_for_timestamp,
+    offset_of_max_timestamp,
     read_all,
     run_retention,
 )
@@ -78,8 +80,8 @@ def test_max_int64_timestamp_is_never_due(open_scheduled_log):
     assert delivery_state(log) == (1, LONG_MAX)
     log.delete_old_segments(1 << 61)
     assert [header.max_timestamp for header in batch_headers(read_all(log, 1))][:1] == [LONG_MAX]
-    assert log.offset_for_timestamp(LONG_MAX, max_offset=3)[:2] == (LONG_MAX, 1)
-    assert log.offset_of_max_timestamp(3)[:2] == (LONG_MAX, 1)
+    assert offset_for_timestamp(log, LONG_MAX, max_offset=3)[:2] == (LONG_MAX, 1)
+    assert offset_of_max_timestamp(log, 3)[:2] == (LONG_MAX, 1)
 
 
 def test_clock_moving_backwards_does_not_lower_watermark(open_scheduled_log, clock):

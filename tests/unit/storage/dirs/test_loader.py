@@ -8,10 +8,10 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.loader import LogDirLoader
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.errors import StorageError, StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch
+from tests.support.sim.rng import SeededRng
 
 CONFIG = LogConfig(validate_on_open=False)
 TOPIC_ID = bytes(range(16))

@@ -11,11 +11,11 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import DuplicateLog, NoUsableDir
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import append
+from tests.support.sim.rng import SeededRng
 
 TOPIC_ID = bytes(range(16))
 TP = TopicPartition("t", 0)

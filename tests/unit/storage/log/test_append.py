@@ -5,7 +5,6 @@ import pytest
 
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import has_valid_crc, parse_header
-from odradek.storage.env.clock import SeededRng
 from odradek.storage.errors import (
     IndexTooSmall,
     InvalidRecord,
@@ -25,9 +24,11 @@ from tests.support.sim.logs import (
     batch,
     batch_headers,
     file_names,
+    offset_for_timestamp,
     read_all,
     read_base_offsets,
 )
+from tests.support.sim.rng import SeededRng
 
 BATCH_SIZE = len(batch())
 
@@ -382,7 +383,7 @@ def test_multi_batch_append_tolerates_full_index(open_log):
     log.advance_high_watermark(16)
     assert segment_base_offsets(log) == [0, 8]
     assert [read_base_offsets(log, start=offset)[0] for offset in range(16)] == list(range(16))
-    assert [log.offset_for_timestamp(NOW + n, max_offset=16).offset for n in range(16)] == list(range(16))
+    assert [offset_for_timestamp(log, NOW + n, max_offset=16).offset for n in range(16)] == list(range(16))
 
 
 def test_closed_log_rejects_append_and_read(open_log):

@@ -17,7 +17,17 @@ from odradek.storage.types import AppendOrigin
 from tests.support.batches import legacy_message
 from tests.support.legacy_message_sets import GOLDEN
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.sim.logs import NOW, TP, append, append_marker, batch, file_names, read_all, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    append,
+    append_marker,
+    batch,
+    file_names,
+    offset_for_timestamp,
+    read_all,
+    read_base_offsets,
+)
 
 CHUNK = 1 << 20
 
@@ -106,8 +116,8 @@ def test_copy_preserves_bytes_offsets_and_epochs(open_log_pair):
     assert copier.copied_bytes == log.size_bytes == target.size_bytes
     assert (copier.lag, copier.remaining_bytes) == (0, 0)
     for timestamp in range(NOW, NOW + 103):
-        assert target.offset_for_timestamp(timestamp, max_offset=1000) == log.offset_for_timestamp(
-            timestamp, max_offset=1000
+        assert offset_for_timestamp(target, timestamp, max_offset=1000) == offset_for_timestamp(
+            log, timestamp, max_offset=1000
         )
 
 
@@ -448,8 +458,8 @@ def test_legacy_messages_are_copied_verbatim(open_log_pair, tmp_path):
     assert copied[: len(content)] == content
     assert len(copied) == log.size_bytes
     for timestamp in range(NOW, NOW + 60):
-        assert target.offset_for_timestamp(timestamp, max_offset=1000) == log.offset_for_timestamp(
-            timestamp, max_offset=1000
+        assert offset_for_timestamp(target, timestamp, max_offset=1000) == offset_for_timestamp(
+            log, timestamp, max_offset=1000
         )
 
 

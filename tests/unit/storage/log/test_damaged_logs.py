@@ -25,6 +25,7 @@ from tests.support.sim.logs import (
     batch,
     batch_headers,
     fill,
+    offset_for_timestamp,
     read_all,
     read_base_offsets,
     run_retention,
@@ -72,7 +73,7 @@ def assert_only_lost(log, *lost):
     log.advance_high_watermark(log.log_end_offset)
     intact = [offset for offset in range(25) if offset not in lost]
     assert read_base_offsets(log, max_bytes=1) == read_base_offsets(log) == intact
-    assert [log.offset_for_timestamp(NOW + offset, max_offset=25).offset for offset in intact] == intact
+    assert [offset_for_timestamp(log, NOW + offset, max_offset=25).offset for offset in intact] == intact
     assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(lost[0], lost[-1] + 1)]
     assert log.log_end_offset == 25
 

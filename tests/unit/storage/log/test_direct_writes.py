@@ -11,7 +11,17 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.region import FileRegion, MemoryRegion
 from tests.support.sim.crash_fs import CrashFS
-from tests.support.sim.logs import NOW, TP, append, batch, delivery_state, read_all, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    append,
+    batch,
+    delivery_state,
+    offset_for_timestamp,
+    offset_of_max_timestamp,
+    read_all,
+    read_base_offsets,
+)
 
 BATCH_SIZE = len(batch())
 BLOCK = 512
@@ -328,11 +338,11 @@ def test_unwritten_records_are_deduplicated_but_not_searchable(deferred_log):
         batch(producer_id=5, producer_epoch=0, base_sequence=6, timestamp=NOW + 6), leader_epoch=0
     )
     assert (repeated.is_duplicate, repeated.base_offset) == (True, 6)
-    assert deferred_log.offset_for_timestamp(NOW + 5, max_offset=8) is None
-    assert deferred_log.offset_of_max_timestamp(8) is None
+    assert offset_for_timestamp(deferred_log, NOW + 5, max_offset=8) is None
+    assert offset_of_max_timestamp(deferred_log, 8) is None
     run_pending_writes(deferred_log)
-    assert deferred_log.offset_for_timestamp(NOW + 5, max_offset=8).offset == 5
-    assert deferred_log.offset_of_max_timestamp(8).offset == 7
+    assert offset_for_timestamp(deferred_log, NOW + 5, max_offset=8).offset == 5
+    assert offset_of_max_timestamp(deferred_log, 8).offset == 7
 
 
 def test_flush_covers_only_written_data(deferred_log):

@@ -12,7 +12,7 @@ from odradek.protocol.records.record import iter_records
 from odradek.storage.errors import InvalidRecord, RecordListTooLarge
 from odradek.storage.log.state import segment_jitter_ms
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, batch, batch_headers, file_names, read_all
+from tests.support.sim.logs import NOW, append, batch, batch_headers, file_names, offset_for_timestamp, read_all
 
 APPEND_TIME = {"message_timestamp_type": "LogAppendTime"}
 
@@ -70,7 +70,7 @@ def test_roll_search_and_retention_use_log_append_time(open_log, clock):
     clock.now += 1
     append(log, timestamp=NOW - 10**9)
     assert segment_base_offsets(log) == [0, 2]
-    assert log.offset_for_timestamp(NOW + 1, max_offset=3).offset == 1
+    assert offset_for_timestamp(log, NOW + 1, max_offset=3).offset == 1
     assert log.delete_old_segments(clock.now + 499) is None
     assert log.delete_old_segments(clock.now + 500).segment_count == 1
 

@@ -19,7 +19,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.log_file import parse_header_any_magic
 from tests.support.batches import legacy_message
 from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
-from tests.support.sim.logs import NOW, TP, append, batch_headers
+from tests.support.sim.logs import NOW, TP, append, batch_headers, offset_for_timestamp, offset_of_max_timestamp
 
 ENTRIES = {key: len(data) for key, data in GOLDEN.items()}
 
@@ -154,10 +154,10 @@ def test_golden_segment_is_recovered_served_and_searched(open_legacy_log, magic,
     assert served == golden
     expected = [-1] * 3 if not magic else [APPEND_TIME_MS] * 3 if has_append_time else list(TIMESTAMPS)
     for timestamp in (0, *TIMESTAMPS, TIMESTAMPS[0] + 1, APPEND_TIME_MS, APPEND_TIME_MS + 1):
-        result = log.offset_for_timestamp(timestamp, max_offset=103)
+        result = offset_for_timestamp(log, timestamp, max_offset=103)
         hits = [(time, 100 + pos, -1) for pos, time in enumerate(expected) if time >= timestamp]
         assert result == (hits[0] if hits else None), timestamp
-    largest = log.offset_of_max_timestamp(103)
+    largest = offset_of_max_timestamp(log, 103)
     assert largest == ((max(expected), 100 + expected.index(max(expected)), -1) if magic else None)
 
 
@@ -209,7 +209,7 @@ def test_clean_restart_reuses_indexes(open_legacy_log):
     content, _ = mixed_log()
     log = open_legacy_log({0: content}, index_interval_bytes=300)
     end = log.log_end_offset
-    times = [log.offset_for_timestamp(time, max_offset=end) for time in (0, *TIMESTAMPS, APPEND_TIME_MS)]
+    times = [offset_for_timestamp(log, time, max_offset=end) for time in (0, *TIMESTAMPS, APPEND_TIME_MS)]
     log.roll()
     append(log)
     log.close()
@@ -219,7 +219,7 @@ def test_clean_restart_reuses_indexes(open_legacy_log):
     reopened_log = open_legacy_log(clean=True)
     assert reopened_log.log_end_offset == end + 1
     assert [
-        reopened_log.offset_for_timestamp(time, max_offset=end) for time in (0, *TIMESTAMPS, APPEND_TIME_MS)
+        offset_for_timestamp(reopened_log, time, max_offset=end) for time in (0, *TIMESTAMPS, APPEND_TIME_MS)
     ] == times
     assert read_all_bytes(reopened_log)[: len(content)] == content
     reopened_log.close_without_flush()
@@ -250,13 +250,13 @@ def test_segment_without_timestamps_is_not_reindexed_on_startup(open_legacy_log,
     caplog.clear()
     reopened_log = open_legacy_log(clean=clean, recovery_point=301, high_watermark=301)
     assert (reopened_log.log_end_offset, reopened_log.segment_count) == (301, 2)
-    assert reopened_log.offset_for_timestamp(0, max_offset=301).offset == 300
-    assert reopened_log.offset_of_max_timestamp(301).offset == 300
+    assert offset_for_timestamp(reopened_log, 0, max_offset=301).offset == 300
+    assert offset_of_max_timestamp(reopened_log, 301).offset == 300
     assert read_from(reopened_log, 250)[:8] == struct.pack(">q", 250)
     assert "rebuilding" not in caplog.text
     os.unlink(os.path.join(reopened_log.path, "00000000000000000000.timeindex"))
     reopened_log.close()
-    assert open_legacy_log(clean=True).offset_for_timestamp(0, max_offset=301).offset == 300
+    assert offset_for_timestamp(open_legacy_log(clean=True), 0, max_offset=301).offset == 300
 
 
 def test_empty_time_index_is_rebuilt_if_records_have_timestamps(open_log):
@@ -268,7 +268,7 @@ def test_empty_time_index_is_rebuilt_if_records_have_timestamps(open_log):
     with open(os.path.join(log.path, "00000000000000000000.timeindex"), "wb"):
         pass
     reopened_log = open_log(clean=True, high_watermark=4)
-    assert reopened_log.offset_for_timestamp(NOW, max_offset=4).offset == 0
+    assert offset_for_timestamp(reopened_log, NOW, max_offset=4).offset == 0
     assert os.path.getsize(os.path.join(log.path, "00000000000000000000.timeindex")) == 12
 
 
@@ -305,8 +305,8 @@ def test_v2_batches_can_follow_legacy_messages(open_legacy_log):
     log = open_legacy_log({0: old}, index_interval_bytes=10)
     append(log, 2, epoch=4, timestamp=NOW + 50)
     assert (log.segment_count, log.log_end_offset, log.latest_epoch) == (1, 7, 4)
-    assert log.offset_for_timestamp(NOW + 3, max_offset=7) == (NOW + 3, 3, -1)
-    assert log.offset_for_timestamp(NOW + 50, max_offset=7) == (NOW + 50, 5, 4)
+    assert offset_for_timestamp(log, NOW + 3, max_offset=7) == (NOW + 3, 3, -1)
+    assert offset_for_timestamp(log, NOW + 50, max_offset=7) == (NOW + 50, 5, 4)
     data = read_from(log, 0)
     assert data[: len(old)] == old
     assert [header.base_offset for header in batch_headers(data[len(old) :])] == [5]
@@ -315,7 +315,7 @@ def test_v2_batches_can_follow_legacy_messages(open_legacy_log):
     reopened_log = open_legacy_log(clean=False)
     assert (reopened_log.log_end_offset, reopened_log.latest_epoch) == (7, 4)
     assert reopened_log.truncate_to(3)
-    assert (reopened_log.log_end_offset, reopened_log.offset_of_max_timestamp(3)) == (3, (NOW + 2, 2, -1))
+    assert (reopened_log.log_end_offset, offset_of_max_timestamp(reopened_log, 3)) == (3, (NOW + 2, 2, -1))
 
 
 def test_truncation_within_wrapper_removes_it_entirely(open_legacy_log):
@@ -331,7 +331,7 @@ def test_corrupt_wrapper_is_served_but_fails_search(open_legacy_log):
     log = open_legacy_log({0: message})
     assert read_from(log, 0) == message
     with pytest.raises(CorruptRecord):
-        log.offset_for_timestamp(NOW, max_offset=3)
+        offset_for_timestamp(log, NOW, max_offset=3)
 
 
 def test_legacy_segments_expire_by_timestamp_or_modification_time(open_legacy_log, clock, tmp_path):

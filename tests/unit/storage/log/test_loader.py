@@ -10,7 +10,17 @@ from odradek.storage.env.posix import PosixFile, PosixFileSystem
 from odradek.storage.errors import InconsistentTopicId, OutOfOrderSequence, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.stats import StorageStats
-from tests.support.sim.logs import NOW, TP, append, append_marker, batch, file_names, read_all, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    TP,
+    append,
+    append_marker,
+    batch,
+    file_names,
+    offset_for_timestamp,
+    read_all,
+    read_base_offsets,
+)
 
 BATCH_SIZE = len(batch())
 SMALL_SEGMENTS = {"segment_bytes": 10 * BATCH_SIZE, "index_interval_bytes": 2 * BATCH_SIZE}
@@ -39,7 +49,7 @@ def assert_log_intact(log, count: int) -> None:
     assert read_base_offsets(log) == list(range(count))
     assert read_base_offsets(log, max_bytes=1) == list(range(count))
     for n in range(0, count, 7):
-        assert log.offset_for_timestamp(NOW + n, max_offset=count).offset == n
+        assert offset_for_timestamp(log, NOW + n, max_offset=count).offset == n
 
 
 @pytest.mark.parametrize("clean", [True, False])

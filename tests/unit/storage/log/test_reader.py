@@ -5,7 +5,16 @@ from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.storage.errors import InvalidRecord, OffsetOutOfRange
 from odradek.storage.segment.local_log import MAX_POSITION_CACHE_SIZE, MIN_POSITION_CACHE_SIZE
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, batch, batch_headers, read_all, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    append,
+    batch,
+    batch_headers,
+    offset_for_timestamp,
+    offset_of_max_timestamp,
+    read_all,
+    read_base_offsets,
+)
 
 BATCH_SIZE = len(batch())
 
@@ -101,27 +110,27 @@ def test_lookup_by_time(open_log):
     for n in range(50):
         append(log, 2, timestamp=NOW - 100_000 + 10 * n)
     end = log.high_watermark
-    assert log.offset_for_timestamp(0, max_offset=end)[:2] == (NOW - 100_000, 0)
-    assert log.offset_for_timestamp(NOW - 100_000 + 1, max_offset=end)[:2] == (NOW - 99_999, 1)
-    assert log.offset_for_timestamp(NOW - 100_000 + 10 * 33, max_offset=end)[:2] == (NOW - 99_670, 66)
-    assert log.offset_for_timestamp(NOW, max_offset=end) is None
-    assert log.offset_for_timestamp(NOW - 100_000 + 10 * 33, max_offset=66) is None
-    assert log.offset_of_max_timestamp(end)[:2] == (NOW - 100_000 + 491, 99)
+    assert offset_for_timestamp(log, 0, max_offset=end)[:2] == (NOW - 100_000, 0)
+    assert offset_for_timestamp(log, NOW - 100_000 + 1, max_offset=end)[:2] == (NOW - 99_999, 1)
+    assert offset_for_timestamp(log, NOW - 100_000 + 10 * 33, max_offset=end)[:2] == (NOW - 99_670, 66)
+    assert offset_for_timestamp(log, NOW, max_offset=end) is None
+    assert offset_for_timestamp(log, NOW - 100_000 + 10 * 33, max_offset=66) is None
+    assert offset_of_max_timestamp(log, end)[:2] == (NOW - 100_000 + 491, 99)
     log.increment_log_start_offset(41)
-    assert log.offset_for_timestamp(0, max_offset=end).offset == 41
+    assert offset_for_timestamp(log, 0, max_offset=end).offset == 41
 
 
 @pytest.mark.parametrize("codec", [0, 1, 4])
 def test_lookup_by_time_finds_the_record_inside_a_batch(open_log, codec):
     log = open_log()
     append(log, 10, timestamp=NOW, codec=codec)
-    assert log.offset_for_timestamp(NOW + 6, max_offset=10)[:2] == (NOW + 6, 6)
+    assert offset_for_timestamp(log, NOW + 6, max_offset=10)[:2] == (NOW + 6, 6)
 
 
 def test_timestamp_search_on_empty_log_returns_none(open_log):
     log = open_log()
-    assert log.offset_of_max_timestamp(0) is None
-    assert log.offset_for_timestamp(0, max_offset=0) is None
+    assert offset_of_max_timestamp(log, 0) is None
+    assert offset_for_timestamp(log, 0, max_offset=0) is None
 
 
 def test_lagging_consumer_reads_everything_in_order(open_log):
@@ -143,9 +152,9 @@ def test_search_rejects_record_over_decompression_limit(open_log):
     append(log, 2, value=bytes(5000), codec=1)
     log.config = LogConfig(max_decompressed_message_bytes=1000)
     with pytest.raises(InvalidRecord):
-        log.offset_for_timestamp(0, max_offset=2)
+        offset_for_timestamp(log, 0, max_offset=2)
     log.config = LogConfig(max_decompressed_message_bytes=6000)
-    assert log.offset_for_timestamp(0, max_offset=2).offset == 0
+    assert offset_for_timestamp(log, 0, max_offset=2).offset == 0
 
 
 def test_position_cache_grows_only_when_reads_miss_it(open_log):

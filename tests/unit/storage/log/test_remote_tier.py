@@ -26,6 +26,7 @@ from tests.support.sim.logs import (
     append,
     append_marker,
     batch,
+    offset_for_timestamp,
     read_all,
     read_base_offsets,
     remote_segment,
@@ -139,7 +140,7 @@ def test_reads_below_the_local_log_start_are_referred_to_the_remote_tier(tiered_
     with pytest.raises(OffsetInRemoteTier):
         log.transactions.collect_aborted(1, 4)
     assert read_base_offsets(log, start=2) == [2, 3]
-    assert log.offset_for_timestamp(NOW, max_offset=4).offset == 2
+    assert offset_for_timestamp(log, NOW, max_offset=4).offset == 2
 
 
 def test_segment_that_is_missing_from_the_remote_tier_stops_local_retention(tiered_log):

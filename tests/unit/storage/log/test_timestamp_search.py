@@ -11,7 +11,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, batch, batch_headers
+from tests.support.sim.logs import NOW, append, batch, batch_headers, offset_for_timestamp, offset_of_max_timestamp
 
 WINDOWS = (1, 61, 128, 4096, 64 * 1024, 100 << 20)
 BATCH_SIZE = len(batch())
@@ -72,10 +72,10 @@ def test_result_is_independent_of_window_size(open_log, window):
     for start in (0, 77):
         log.increment_log_start_offset(start)
         for timestamp in sorted({time + delta for _, time in records for delta in (-1, 0, 1)}):
-            result = log.offset_for_timestamp(timestamp, max_offset=end)
+            result = offset_for_timestamp(log, timestamp, max_offset=end)
             assert (result and result[:2]) == expected(records, timestamp, start), timestamp
     newest = max(time for _, time in records)
-    assert log.offset_of_max_timestamp(end)[:2] == expected(records, newest)
+    assert offset_of_max_timestamp(log, end)[:2] == expected(records, newest)
 
 
 @pytest.mark.parametrize("clean", [True, False])
@@ -86,9 +86,9 @@ def test_results_are_unchanged_after_restart(open_log, clean):
         log.close()
     reopened_log = open_log(segment_bytes=6000, clean=clean, high_watermark=end, recovery_point=end if clean else 0)
     for _, time in records:
-        assert reopened_log.offset_for_timestamp(time, max_offset=end)[:2] == expected(records, time)
-    assert reopened_log.offset_of_max_timestamp(end)[:2] == expected(records, max(time for _, time in records))
-    assert reopened_log.offset_for_timestamp(NOW, max_offset=end) is None
+        assert offset_for_timestamp(reopened_log, time, max_offset=end)[:2] == expected(records, time)
+    assert offset_of_max_timestamp(reopened_log, end)[:2] == expected(records, max(time for _, time in records))
+    assert offset_for_timestamp(reopened_log, NOW, max_offset=end) is None
 
 
 @pytest.mark.parametrize("suffix", [".timeindex", ".index"])
@@ -104,16 +104,16 @@ def test_corrupt_index_does_not_affect_result(open_log, suffix):
             with open(path, "r+b") as file:
                 file.write(b"\xff" * size)
     for _, time in records[:100:7]:
-        assert reopened_log.offset_for_timestamp(time, max_offset=end)[:2] == expected(records, time)
+        assert offset_for_timestamp(reopened_log, time, max_offset=end)[:2] == expected(records, time)
 
 
 def test_batch_larger_than_window_and_buffer_is_read_completely(open_log, monkeypatch):
     log = open_log(timestamp_scan_window_bytes=128, read_buffer_cap_bytes=1000)
     append(log)
     append(log, 3, value=random.Random(1).randbytes(50_000), timestamp=NOW + 50, codec=4)
-    assert log.offset_for_timestamp(NOW + 52, max_offset=4)[:2] == (NOW + 52, 3)
+    assert offset_for_timestamp(log, NOW + 52, max_offset=4)[:2] == (NOW + 52, 3)
     sizes = record_read_sizes(log, monkeypatch)
-    assert log.offset_for_timestamp(NOW + 52, max_offset=4)[:2] == (NOW + 52, 3)
+    assert offset_for_timestamp(log, NOW + 52, max_offset=4)[:2] == (NOW + 52, 3)
     assert sum(sizes) == log.size_bytes + 128 - BATCH_SIZE  # the first window ends within a header
     assert sizes[:2] == [128, 128]
     assert sizes[2] == 1000
@@ -125,7 +125,7 @@ def test_non_matching_batches_are_not_read(open_log, monkeypatch):
     for number in range(5):
         append(log, value=bytes(20_000), timestamp=NOW + number)
     sizes = record_read_sizes(log, monkeypatch)
-    assert log.offset_for_timestamp(NOW + 4, max_offset=5)[:2] == (NOW + 4, 4)
+    assert offset_for_timestamp(log, NOW + 4, max_offset=5)[:2] == (NOW + 4, 4)
     assert sum(sizes[:5]) == 500
     assert len(sizes) == 6
 
@@ -134,7 +134,7 @@ def test_non_matching_batches_are_not_read(open_log, monkeypatch):
 def test_finds_record_within_batch(open_log, codec):
     log = open_log()
     append(log, 10, timestamp=NOW, codec=codec)
-    assert log.offset_for_timestamp(NOW + 6, max_offset=10)[:2] == (NOW + 6, 6)
+    assert offset_for_timestamp(log, NOW + 6, max_offset=10)[:2] == (NOW + 6, 6)
 
 
 def test_only_records_that_are_decoded_count_against_the_limit(open_log):
@@ -145,14 +145,14 @@ def test_only_records_that_are_decoded_count_against_the_limit(open_log):
     append(log, value=b"v" * 5000, timestamp=NOW + 9)
     log.advance_high_watermark(4)
     log.config = LogConfig(max_decompressed_message_bytes=1000)
-    assert log.offset_for_timestamp(NOW, max_offset=4).offset == 0
+    assert offset_for_timestamp(log, NOW, max_offset=4).offset == 0
     for timestamp in (NOW + 1, NOW + 2):
         with pytest.raises(InvalidRecord, match="5008 bytes exceeds the configured limit of 1000"):
-            log.offset_for_timestamp(timestamp, max_offset=4)
-    assert log.offset_for_timestamp(NOW + 3, max_offset=4).offset == 3
-    assert log.offset_of_max_timestamp(4).offset == 3
+            offset_for_timestamp(log, timestamp, max_offset=4)
+    assert offset_for_timestamp(log, NOW + 3, max_offset=4).offset == 3
+    assert offset_of_max_timestamp(log, 4).offset == 3
     log.config = LogConfig(max_decompressed_message_bytes=5008)
-    assert log.offset_for_timestamp(NOW + 2, max_offset=4).offset == 2
+    assert offset_for_timestamp(log, NOW + 2, max_offset=4).offset == 2
 
 
 def test_max_timestamp_search_enforces_decompression_limit(open_log):
@@ -160,7 +160,7 @@ def test_max_timestamp_search_enforces_decompression_limit(open_log):
     append(log, 2, value=b"v" * 5000, codec=1)
     log.config = LogConfig(max_decompressed_message_bytes=1000)
     with pytest.raises(InvalidRecord):
-        log.offset_of_max_timestamp(2)
+        offset_of_max_timestamp(log, 2)
 
 
 def test_corrupt_batch_raises(open_log):
@@ -170,7 +170,7 @@ def test_corrupt_batch_raises(open_log):
         file.seek(70)
         file.write(bytes(20))
     with pytest.raises(CorruptRecord):
-        log.offset_for_timestamp(NOW + 3, max_offset=5)
+        offset_for_timestamp(log, NOW + 3, max_offset=5)
 
 
 # --- concurrent log changes ---
@@ -281,7 +281,7 @@ def test_large_max_bytes_does_not_allocate(open_log):
     try:
         result = log.read(0, max_bytes=1 << 30, max_offset=40, min_one_batch=True)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
-        assert log.offset_for_timestamp(NOW, max_offset=40).offset == 0
+        assert offset_for_timestamp(log, NOW, max_offset=40).offset == 0
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -318,4 +318,4 @@ def test_search_handles_offset_gaps(open_log):
         data = bytes(batch(base_offset=base, leader_epoch=0, timestamp=NOW + time))
         log.append(data, leader_epoch=0, origin=AppendOrigin.REPLICATION)
     log.advance_high_watermark(log.log_end_offset)
-    assert [log.offset_for_timestamp(NOW + t, max_offset=32).offset for t in (0, 2, 5, 6, 9)] == [0, 9, 9, 31, 31]
+    assert [offset_for_timestamp(log, NOW + t, max_offset=32).offset for t in (0, 2, 5, 6, 9)] == [0, 9, 9, 31, 31]

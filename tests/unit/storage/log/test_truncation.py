@@ -5,7 +5,15 @@ import pytest
 from odradek.protocol.records.control import build_marker
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, append_marker, batch, batch_headers, read_base_offsets
+from tests.support.sim.logs import (
+    NOW,
+    append,
+    append_marker,
+    batch,
+    batch_headers,
+    offset_of_max_timestamp,
+    read_base_offsets,
+)
 from tests.unit.storage.log.test_loader import SMALL_SEGMENTS, assert_log_intact, crash
 
 
@@ -95,4 +103,4 @@ def test_truncation_truncates_unloaded_indexes(open_log):
     log = open_log(clean=True, high_watermark=1)
     log.truncate_to(0)
     append(log, timestamp=NOW)
-    assert log.offset_of_max_timestamp(1)[:2] == (NOW, 0)
+    assert offset_of_max_timestamp(log, 1)[:2] == (NOW, 0)
