@@ -25,6 +25,7 @@ nav:
       - Develop:
           - how-to/testing.md
           - how-to/inject-faults.md
+          - how-to/schema-registry.md
           - how-to/schedule-records.md
           - how-to/retry-with-backoff.md
           - how-to/work-queue.md

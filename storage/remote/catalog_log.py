@@ -1,7 +1,7 @@
 """The records of the catalog, which is partition 0 of `__remote_log_metadata`, and their replay.
 
-The records are Kafka's. Their custom metadata starts with a magic number, which distinguishes them from those Kafka
-writes, and holds a segment's byte ranges.
+The records are Kafka's. Their custom metadata starts with a magic number, which distinguishes them from those that
+Kafka writes, and holds a segment's byte ranges.
 
 A snapshot restates every segment in its current state, and ends with a marker that holds the snapshot's first offset
 and the known writers. Since restating a segment changes nothing, an unfinished snapshot is harmless. Any suffix of the
