@@ -10,6 +10,7 @@ controllers, and the principal is plain UTF-8. See KIP-590 and docs/design/adr/0
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
@@ -50,6 +51,8 @@ FORWARDED_APIS = frozenset(
     }
 )
 """The APIs that an Envelope may contain. None of them changes ACLs, credentials or configs, or is an Envelope."""
+CONSOLE_READ_PREFIX = b"\xff\xff"
+"""In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 _PRINCIPAL_WITHOUT_ACLS = "User:\0"
 
 
@@ -63,9 +66,16 @@ class RequestForwarder:
     Args:
         socket_server: Serves the requests for this broker.
         peers: Reaches the other brokers. None on a single node.
+        read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
     """
 
-    def __init__(self, socket_server: SocketServer, peers: PeerClient | None) -> None:
+    def __init__(
+        self,
+        socket_server: SocketServer,
+        peers: PeerClient | None,
+        read_console: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
+    ) -> None:
+        self._read_console = read_console
         self._socket_server = socket_server
         self._peers = peers
         self._local_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
@@ -101,6 +111,13 @@ class RequestForwarder:
             raise ForwardingError("the broker closed the connection without a response") from error
 
     async def _send_locally(self, frame: bytes, principal: str, host: str) -> bytes:
+        if frame.startswith(CONSOLE_READ_PREFIX):
+            if self._read_console is None:
+                raise ForwardingError("the console is disabled")
+            reply = await self._read_console(frame.removeprefix(CONSOLE_READ_PREFIX), principal, host)
+            if len(reply) > MAX_RESPONSE_BYTES:
+                raise ForwardingError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
+            return reply
         reader, writer = await asyncio.open_connection(sock=self._socket_server.connect_in_process(principal, host))
         with closing(writer):
             writer.write(len(frame).to_bytes(SIZE_PREFIX_BYTES) + frame)
@@ -137,7 +154,8 @@ class RequestForwarder:
             host = str(ip_address(bytes(request.client_host_address)))
         except ValueError:
             principal = host = ""
-        if not principal or int.from_bytes(request.request_data[:2]) not in FORWARDED_APIS:
+        api_key = bytes(request.request_data[:2])
+        if not principal or not (api_key == CONSOLE_READ_PREFIX or int.from_bytes(api_key) in FORWARDED_APIS):
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
         if context.authorizer is None:  # brokers cannot be told from clients, which must not use another user's quota
             principal, host = context.principal, context.client_host

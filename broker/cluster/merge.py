@@ -64,6 +64,13 @@ class Merge(NamedTuple):
         return sum(segment.size for segment in self.inputs)
 
 
+def max_merge_span_ms(config: LogConfig) -> int:
+    """Return the largest difference between the timestamps of the slices that one merge combines, given the config."""
+    if config.is_delete and config.retention_ms >= 0:
+        return min(config.segment_ms, config.retention_ms // RETENTION_FRACTION)
+    return config.segment_ms
+
+
 def plan_merges(
     segments: Sequence[RemoteSegment], config: LogConfig, overdue_ids: Collection[bytes], damaged_ids: Collection[bytes]
 ) -> list[Merge]:
@@ -75,13 +82,11 @@ def plan_merges(
         overdue_ids: The slices that must leave their shared packs.
         damaged_ids: The slices that cannot be read.
     """
-    target_bytes, max_span_ms = min(packs.LARGE_SLICE_BYTES, config.segment_bytes), config.segment_ms
+    target_bytes = min(packs.LARGE_SLICE_BYTES, config.segment_bytes)
     if config.is_delete and config.retention_bytes >= 0:
         target_bytes = min(target_bytes, config.retention_bytes // RETENTION_FRACTION)
-    if config.is_delete and config.retention_ms >= 0:
-        max_span_ms = min(max_span_ms, config.retention_ms // RETENTION_FRACTION)
     merges = []
-    for run in _find_runs(segments, target_bytes, max_span_ms, damaged_ids):
+    for run in _find_runs(segments, target_bytes, max_merge_span_ms(config), damaged_ids):
         if any(segment.segment_id in overdue_ids for segment in run):
             merges.append(Merge(run, needs_own_pack=True))
         elif config.is_compact:

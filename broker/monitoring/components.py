@@ -30,6 +30,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
+
+HTTP_EXECUTOR = "http"
 
 
 class Coordinators(Protocol):
@@ -93,6 +96,9 @@ class MonitoredComponents:
 
     config: BrokerConfig
     clock: Clock
+    executors: Executors
+    get_static_config: Callable[[str], Any]
+    """Returns the value of a broker config key at startup."""
     started_ns: int
     """Monotonic time at which startup began."""
     stats: BrokerStats

@@ -6,9 +6,10 @@ import asyncio
 import os
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
-from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.monitoring.console import lazy
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
@@ -25,7 +26,7 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import MetricsConfig
 
-HTTP_EXECUTOR = "http"
+CONSOLE_PEERS_MODULE = "odradek.broker.monitoring.console.peers"
 
 
 class MonitoringServer:
@@ -110,6 +111,13 @@ class MonitoringServer:
     async def stop_lag_monitor(self) -> None:
         """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
         await self._lag_monitor.close()
+
+    async def read_for_peer(self, call: bytes, principal: str, host: str) -> bytes:
+        """Run a console reader for the user of another broker's console. See `console.peers.serve_read`."""
+        with self._gc_guard():
+            peers = await self._components.executors.run_io(HTTP_EXECUTOR, partial(import_module, CONSOLE_PEERS_MODULE))
+            reply: bytes = await peers.serve_read(self._components, call, principal, host)
+            return reply
 
     def _is_secured(self) -> bool:
         return self._components.security is not None and self._components.security.is_secured()

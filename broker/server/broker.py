@@ -270,6 +270,8 @@ class Broker:
         components = MonitoredComponents(
             config=runtime.config,
             clock=runtime.clock,
+            executors=runtime.executors,
+            get_static_config=runtime.static_resolver.get,
             started_ns=runtime.started_ns,
             stats=runtime.stats,
             lifecycle=self.lifecycle,
@@ -311,7 +313,8 @@ class Broker:
         if self._forwarder is None:
             from odradek.broker.api.forwarding import RequestForwarder
 
-            self._forwarder = RequestForwarder(self._network.socket_server, self._peers)
+            read_console = self._monitoring.read_for_peer if self._runtime.config.is_console_enabled else None
+            self._forwarder = RequestForwarder(self._network.socket_server, self._peers, read_console)
         return self._forwarder
 
     def _create_http_security(self) -> tuple[MonitoredSecurity | None, HttpGate | None]:

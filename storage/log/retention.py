@@ -321,7 +321,7 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
     """
     config, segments = state.config, state.segments.ascending()
     if not config.remote_log_copy_disable:
-        config = _with_local_retention(config)
+        config = with_local_retention(config)
     elif state.remote is not None and state.offsets.log_start_offset >= segments[0].base_offset:
         _expire_local_segments(state, now_ms)
     decision = find_deletable_segments(segments, _retention_bounds(state), config, now_ms)
@@ -335,7 +335,7 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
 
 def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
     """Select checkpointed segments of a cache. One that needs all its records loses only deleted ones."""
-    config, end_offset = _with_local_retention(state.config), min(state.consumable_end_offset, state.checkpoint_offset)
+    config, end_offset = with_local_retention(state.config), min(state.consumable_end_offset, state.checkpoint_offset)
     if state.needs_all_records:
         config = replace(config, retention_ms=-1, retention_bytes=-1)
     elif find_disk(state.fs, state.path).is_low:
@@ -346,7 +346,7 @@ def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
     return find_deletable_segments(state.segments.ascending(), bounds, config, now_ms)
 
 
-def _with_local_retention(config: LogConfig) -> LogConfig:
+def with_local_retention(config: LogConfig) -> LogConfig:
     """Return a config whose retention is the local retention, which applies even without the `delete` policy."""
     return replace(
         config,

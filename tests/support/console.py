@@ -12,6 +12,7 @@ from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.coordinator.errors import GroupIdNotFound
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.console.pages import ConsolePages
@@ -35,6 +36,7 @@ class FakeGroupCoordinator:
         self.groups_by_id: dict[str, AnyGroup] = {}
         self.committed: dict[str, dict[str, dict[int, CommittedOffset]]] = {}
         self.partitions: Counter[str] = Counter(active=50)
+        self.group_stats = GroupCoordinatorMetrics()
         self.error: Exception | None = None
 
     def add(self, group: AnyGroup, committed: Mapping[str, Mapping[int, int]] = {}) -> None:
@@ -123,6 +125,8 @@ class StatusHarness:
         unused = cast(Any, None)  # not read
         self.recovery = LogRecoveryManager(self.host.logs, unused, unused, 1, lambda: 0)
         self.context = MonitoredComponents(
+            executors=self.host.executors,
+            get_static_config=lambda key: 1_000,  # only intervals are read
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
             socket_server=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),

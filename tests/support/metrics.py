@@ -106,6 +106,8 @@ class MetricsHarness:
         fsync_stats = FsyncMetrics(lambda: 0)
         fsync_stats.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
+            executors=host.executors,
+            get_static_config=cast(Any, None),
             stats=self.stats,
             lifecycle=self.phase,
             socket_server=connections,

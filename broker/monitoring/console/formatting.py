@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 NO_VALUE = "\u2013"
+MAX_DATE_MS = 253_402_300_799_000
+"""The end of the year 9999."""
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _NBSP = "\u00a0"
 _MAX_DISPLAYED_SECONDS = 1000 * 365 * 86_400
@@ -14,6 +16,14 @@ _TIME_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 def format_count(value: int | None) -> str:
     """Format an integer with thousands separators."""
     return NO_VALUE if value is None else f"{value:,}"
+
+
+def format_compact_count(value: int) -> str:
+    """Format a round number for an axis, such as "40k" or "3M"."""
+    for exponent, suffix in ((12, "T"), (9, "G"), (6, "M"), (3, "k")):
+        if value >= 10**exponent:
+            return f"{value / 10**exponent:g}{suffix}"
+    return str(value)
 
 
 def pluralize(number: int, noun: str, plural_suffix: str = "s") -> str:
@@ -70,6 +80,30 @@ def format_time_until(until_ms: int | None, now_ms: int) -> str:
         return NO_VALUE
     seconds = max(until_ms - now_ms, 0) / 1000
     return "over 1,000 years" if seconds > _MAX_DISPLAYED_SECONDS else format_duration(seconds)
+
+
+def format_relative_time(time_ms: int, now_ms: int) -> str:
+    """Format a client-supplied timestamp as "in 3 h 5 min" or "3 h 5 min ago"."""
+    if time_ms >= now_ms + 1000:
+        return f"in {format_time_until(time_ms, now_ms)}"
+    return f"{format_time_until(now_ms, time_ms)} ago"
+
+
+def format_milliseconds(value_ms: int) -> str:
+    """Format a configured duration, such as "7 d" or "250 ms"."""
+    if value_ms < 1000:
+        return f"{value_ms}{_NBSP}ms"
+    return format_time_until(value_ms, 0).partition(f" 0{_NBSP}")[0]
+
+
+def explain_setting(value: str, name: str) -> str:
+    """Return a readable form of a config value whose name ends in a unit, or else an empty string."""
+    unit = name.rpartition(".")[2]
+    if unit not in ("ms", "bytes") or not value.removeprefix("-").isdecimal():
+        return ""
+    if int(value) < 0:
+        return "unlimited" if value == "-1" else "same as the total"
+    return format_milliseconds(int(value)) if unit == "ms" else format_bytes(int(value))
 
 
 def format_timestamp(time_ms: int) -> str:

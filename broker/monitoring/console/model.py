@@ -10,6 +10,7 @@ watermark.
 from enum import Enum
 from typing import NamedTuple
 
+from odradek.broker.monitoring.lag.history import LagSample
 from odradek.broker.runtime.loggers import RecentLogEntry
 
 
@@ -180,6 +181,13 @@ class OffsetRow(NamedTuple):
     end_offset: int | None
     """The end offset visible to consumers: the high watermark, or the delivery watermark if that is lower."""
     lag: int | None
+    lag_seconds: float | None = None
+    """The age of the first unconsumed record. None for a share group, and until its timestamp has been read."""
+    is_estimate: bool = False
+    """Whether another broker leads the partition, so that the age counts from when this broker first saw the record."""
+    commit_time_ms: int | None = None
+    client_id: str | None = None
+    """The client to which the partition is assigned, if it is one of the listed members. None for a share group."""
 
 
 class LogDirRow(NamedTuple):
@@ -360,19 +368,58 @@ class Overview(NamedTuple):
     """None on a single node."""
 
 
+class SettingRow(NamedTuple):
+    """A topic config, and a description of where its value comes from."""
+
+    name: str
+    value: str
+    source: str
+    is_overridden: bool
+
+
+class HostedTopic(NamedTuple):
+    """One broker's part of a topic page: the partitions that it leads and the groups that it coordinates."""
+
+    totals: TopicRow
+    partitions: tuple[PartitionRow, ...]
+    groups: tuple[GroupRow, ...]
+    groups_error: str
+
+
 class TopicDetail(NamedTuple):
-    """The data for a topic page."""
+    """The data for a topic page. The partition count and lag of each group cover only this topic."""
 
     broker: BrokerSummary
     name: str
     partitions: tuple[PartitionRow, ...]
+    totals: TopicRow
+    settings: tuple[SettingRow, ...] | None
+    """The overrides and the settings that affect retention. None if the user may not describe them."""
+    groups: tuple[GroupRow, ...]
+    groups_error: str
+    missing_brokers: tuple[int, ...]
+    """The live brokers that did not report their partitions and groups."""
+
+
+class RebalanceRow(NamedTuple):
+    """The start of a rebalance. `client_id` is empty unless a member caused it."""
+
+    time_ms: int
+    reason: str
+    client_id: str
 
 
 class GroupDetail(NamedTuple):
     """The data for a group page: a limited number of members and all committed offsets."""
 
-    broker: BrokerSummary
     group: GroupRow
     protocol: str
     members: tuple[MemberRow, ...]
     offsets: tuple[OffsetRow, ...]
+    coordinator: int
+    lag_history: tuple[LagSample, ...]
+    """Oldest first, ending with the current lag."""
+    rebalances: tuple[RebalanceRow, ...]
+    """The latest ones that the coordinator has seen since it started, newest first."""
+    broker: BrokerSummary | None = None
+    """The broker that serves the page, which need not be the coordinator."""

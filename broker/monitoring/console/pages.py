@@ -7,38 +7,22 @@ the request's user may not describe, so sorting, search and totals never see it.
 from __future__ import annotations
 
 import os.path
-from collections.abc import Mapping
 
-from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES
+from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES, resources
 from odradek.broker.monitoring.console.client import ConsoleClient
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.monitoring.console.model import (
-    GroupRow,
-    OffsetRow,
     Overview,
-    PartitionRow,
-    TopicDetail,
-    TopicRow,
     Visibility,
 )
 from odradek.broker.monitoring.console.pagination import (
-    GROUP_SORT_KEYS,
-    KEEP_ORDER,
-    TOPIC_SORT_KEYS,
-    ListQuery,
-    ResultPage,
-    SortKey,
     decode_path_segment,
-    paginate,
-    parse_list_query,
 )
 from odradek.broker.monitoring.console.readers.activity import read_jobs, read_log_dir_moves, read_traffic
 from odradek.broker.monitoring.console.readers.cluster import read_cluster
-from odradek.broker.monitoring.console.readers.groups import find_other_coordinator, read_group
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
-from odradek.broker.monitoring.console.readers.resources import read_inventory, read_object_store, read_topic_partitions
+from odradek.broker.monitoring.console.readers.resources import read_inventory, read_object_store
 from odradek.broker.monitoring.console.readers.security import read_security
 from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.console.serialization import encode_json, truncate_overview
@@ -68,10 +52,7 @@ class ConsolePages:
         self._pages: dict[str, PageHandler] = {
             "/": lambda page: self._read_overview_page(page.user),
             "/status.json": lambda page: self._read_overview_page(page.user),
-            "/topics": lambda page: self._read_topic_list_page(page.user, _parse_query(page, TOPIC_SORT_KEYS)),
-            "/topics/*": lambda page: self._read_topic_page(page.user, page.name, _parse_query(page, KEEP_ORDER)),
-            "/groups": lambda page: self._read_group_list_page(page.user, _parse_query(page, GROUP_SORT_KEYS)),
-            "/groups/*": lambda page: self._read_group_page(page.user, page.name, _parse_query(page, KEEP_ORDER)),
+            **resources.PAGES,
         }
         self._forms: dict[str, PageHandler] = {}  # these also accept POST
 
@@ -147,57 +128,6 @@ class ConsolePages:
                 recent_logs=components.recent_logs.newest_first(),
             )
         return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
-
-    async def _read_topic_list_page(self, user: HttpUser, list_query: ListQuery) -> PageRenderers:
-        topics = (await read_inventory(self._components, user)).topics
-        broker_summary = read_broker_summary(self._components, user)
-
-        def result_page() -> ResultPage[TopicRow]:
-            return paginate(topics, list_query, TOPIC_SORT_KEYS, lambda row: row.name)
-
-        return PageRenderers(lambda: render("topics.html", broker=broker_summary, page=result_page()), result_page)
-
-    async def _read_group_list_page(self, user: HttpUser, list_query: ListQuery) -> PageRenderers:
-        inventory = await read_inventory(self._components, user)
-        broker_summary = read_broker_summary(self._components, user)
-
-        def result_page() -> ResultPage[GroupRow]:
-            return paginate(inventory.groups, list_query, GROUP_SORT_KEYS, lambda row: row.group_id)
-
-        return PageRenderers(
-            lambda: render("groups.html", broker=broker_summary, page=result_page(), error=inventory.groups_error),
-            result_page,
-        )
-
-    async def _read_topic_page(self, user: HttpUser, name: str, list_query: ListQuery) -> PageRenderers:
-        partitions = await read_topic_partitions(self._components, user, name)
-        if partitions is None:
-            raise HttpError("404 Not Found", "topic not found")
-        detail = TopicDetail(broker=read_broker_summary(self._components, user), name=name, partitions=partitions)
-
-        def result_page() -> ResultPage[PartitionRow]:
-            return paginate(detail.partitions, list_query, KEEP_ORDER, lambda row: str(row.partition))
-
-        return PageRenderers(lambda: render("topic.html", page=result_page(), **detail._asdict()), lambda: detail)
-
-    async def _read_group_page(self, user: HttpUser, group_id: str, list_query: ListQuery) -> PageRenderers:
-        try:
-            detail = await read_group(self._components, user, group_id)
-        except CoordinatorError as error:
-            if (node_id := find_other_coordinator(self._components, group_id)) is not None:
-                raise HttpError("404 Not Found", f"see the console of broker {node_id}, the coordinator") from error
-            raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
-        if detail is None:
-            raise HttpError("404 Not Found", "group not found")
-
-        def result_page() -> ResultPage[OffsetRow]:
-            return paginate(detail.offsets, list_query, KEEP_ORDER, lambda row: row.topic)
-
-        return PageRenderers(lambda: render("group.html", page=result_page(), **detail._asdict()), lambda: detail)
-
-
-def _parse_query(page: PageContext, sort_keys: Mapping[str, SortKey]) -> ListQuery:
-    return parse_list_query(page.request.query, sort_keys)
 
 
 def _read_asset(path: str) -> bytes:

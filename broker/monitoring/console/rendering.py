@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from odradek.broker.monitoring.console import formatting, pagination
+from odradek.broker.monitoring.console import charts, formatting, pagination
 
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -46,20 +46,26 @@ ENVIRONMENT = Environment(
 )
 ENVIRONMENT.filters.update(
     bytes=formatting.format_bytes,
+    compact_number=formatting.format_compact_count,
     duration=formatting.format_duration,
+    explain_setting=formatting.explain_setting,
     iso_timestamp=formatting.format_iso_timestamp,
+    milliseconds=formatting.format_milliseconds,
     number=formatting.format_count,
     path_segment=partial(quote, safe=""),  # the built-in urlencode filter does not escape "/"
     percent=formatting.format_percent,
     pluralize=formatting.pluralize,
     rate=formatting.format_rate,
+    relative_to=formatting.format_relative_time,
     sparkline_points=_sparkline_points,
     time_until=formatting.format_time_until,
     timestamp=formatting.format_timestamp,
 )
 ENVIRONMENT.globals.update(
+    MAX_DATE_MS=formatting.MAX_DATE_MS,
     NO_VALUE=formatting.NO_VALUE,
     SPARKLINE_HEIGHT=SPARKLINE_HEIGHT,
     SPARKLINE_WIDTH=SPARKLINE_WIDTH,
+    charts=charts,
     pagination=pagination,
 )

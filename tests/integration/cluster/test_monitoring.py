@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import time
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
 
 import pytest
 
@@ -107,11 +105,8 @@ def test_lag_includes_partitions_of_other_brokers(cluster: Cluster, coordinator:
     [name] = [m.name for m in list_metrics() if m.is_per_partition and "group" in m.name and "seconds" in m.name]
     eventually(lambda: len([value for value in values(cluster, name) if value > 0]) == 3, timeout_s=TIMEOUT_S)
     assert [group["lag"] for group in status(cluster, coordinator)["inventory"]["groups"]] == [9]
-    assert "lag 9" in cluster[coordinator].http_get("/groups/g")
-    with pytest.raises(HTTPError) as raised:
-        cluster[coordinator % 3 + 1].http_get("/groups/g")
-    with raised.value as response:
-        assert f"broker {coordinator}" in response.read().decode()
+    for node_id in (1, 2, 3):
+        assert "9 records" in cluster[node_id].http_get("/groups/g")
 
 
 def test_console_shows_the_cluster(cluster: Cluster) -> None:
@@ -125,7 +120,7 @@ def test_console_shows_the_cluster(cluster: Cluster) -> None:
     assert (topic["offline_count"], topic["elsewhere_count"]) == (0, 2)
     assert 'id="brokers-table"' in cluster[2].http_get("/")
     page = cluster[2].http_get("/topics/t")
-    assert sorted(re.findall(r"on broker (\d)", page)) == ["1", "3"] and ">offline<" not in page
+    assert "on broker" not in page and ">offline<" not in page
 
 
 def test_every_dashboard_panel_has_data(cluster: Cluster, tmp_path: Path) -> None:

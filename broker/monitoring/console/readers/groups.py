@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from heapq import nsmallest
 from itertools import islice
 
-from odradek.broker.coordinator.errors import GroupIdNotFound
+from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
-from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
-from odradek.broker.monitoring.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow
-from odradek.broker.monitoring.console.readers.health import read_broker_summary
-from odradek.broker.monitoring.http.server import HttpUser
-from odradek.broker.monitoring.lag.collector import visible_end_offset
-from odradek.broker.partition.partition import Partition
+from odradek.broker.monitoring.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
+from odradek.broker.monitoring.http.server import HttpError, HttpUser
+from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.runtime.scheduler import TimeSlice
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.protocol.errors import ProtocolError
 
-CommittedOffsets = Mapping[str, Mapping[int, CommittedOffset]]
+Assignment = Sequence[tuple[str, Collection[int]]]
 
 MAX_SHOWN_MEMBERS = 50
 """Members shown per group. A group can have thousands of members, each with thousands of partitions."""
+MAX_SHOWN_REBALANCES = 8
 MAX_SHOWN_TOPICS = 20
 """Topics shown per assignment."""
 MAX_SHOWN_PARTITIONS = 20
@@ -43,20 +44,28 @@ SHARE_GROUP_TYPE = "share"
 LOADING_REASON = "the group coordinator is loading"
 
 
-async def read_groups(components: MonitoredComponents, user: HttpUser) -> tuple[list[GroupRow], str]:
-    """List the groups that `user` may describe. The coordinators must have started.
+async def read_groups(
+    components: MonitoredComponents, user: HttpUser, topic: str | None = None
+) -> tuple[list[GroupRow], str]:
+    """List the groups that this broker coordinates and `user` may describe.
+
+    Args:
+        components: The broker components to read.
+        user: Lag is limited to the topics that this user may describe.
+        topic: Lists only the groups that subscribe to this topic or have offsets in it, with their lag in it.
 
     Returns:
         The rows and an empty string, or no rows and the reason that groups cannot be listed.
     """
     coordinators = components.get_coordinators()
-    assert coordinators is not None
+    if coordinators is None:
+        return [], ""
     if coordinators.groups.count_partitions()["loading"]:
         return [], LOADING_REASON
-    if components.cluster is not None:
-        await components.cluster.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
+    end_offsets = await _refresh_end_offsets(components, coordinators)
+    is_visible = cache(lambda name: topic in (None, name) and user.is_authorized(TOPIC_DESCRIBE, name))
     time_slice = TimeSlice(components.clock.monotonic_ns)
-    rows = []
+    rows: list[tuple[AnyGroup, GroupRow]] = []
     share_groups: list[AnyGroup] = []
     for shard in coordinators.groups.shards():
         for group in list(shard.all_groups()):
@@ -65,90 +74,75 @@ async def read_groups(components: MonitoredComponents, user: HttpUser) -> tuple[
                 continue
             if group.group_type == SHARE_GROUP_TYPE:
                 share_groups.append(group)
-            else:
-                offsets = shard.offsets.get_group_offsets(group.group_id)
-                rows.append(await _build_group_row(group, offsets, components, user, time_slice))
-    rows += (row for row, _ in await _read_share_groups(share_groups, coordinators, user))
-    return rows, ""
+                continue
+            lags: list[int | None] = []
+            for name, commits in list(shard.offsets.get_group_offsets(group.group_id).items()):
+                if is_visible(name):
+                    lags += [lag for _, _, lag in end_offsets.compute_lags(name, commits)]
+                await time_slice.maybe_yield()
+            rows.append((group, _build_group_row(group, lags)))
+    share_offsets = await _read_share_offsets(share_groups, coordinators, is_visible)
+    async for group in sliced(share_groups):
+        rows.append((group, _build_group_row(group, [row.lag for row in share_offsets.get(group.group_id, ())])))
+    return [row for group, row in rows if topic is None or row.partition_count or _is_subscribed(group, topic)], ""
 
 
-async def _read_share_groups(
-    groups: Sequence[AnyGroup], coordinators: Coordinators, user: HttpUser
-) -> list[tuple[GroupRow, list[OffsetRow]]]:
+async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:
+    if components.peer_offsets is not None:
+        await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
+    return EndOffsets(components.partitions, components.peer_offsets)
+
+
+def _is_subscribed(group: AnyGroup, topic: str) -> bool:
+    if isinstance(group, ConsumerGroup):
+        return group.is_subscribed_to(topic)
+    return topic in (group.subscribed_topics or ())
+
+
+async def _read_share_offsets(
+    groups: Sequence[AnyGroup], coordinators: Coordinators, is_visible: Callable[[str], bool]
+) -> dict[str, list[OffsetRow]]:
     if not groups:
-        return []
+        return {}
     from odradek.broker.monitoring.lag.share import read_share_lag
 
     lags = await read_share_lag(coordinators.groups, coordinators.image, groups)
-    results = []
-    async for group in sliced(groups):
-        offsets = [
+    return {
+        group_id: [
             OffsetRow(row.topic, row.partition, row.start_offset, None, row.lag)
-            async for row in sliced(sorted(lags.get(group.group_id, ())))
-            if user.is_authorized(TOPIC_DESCRIBE, row.topic)
+            for row in sorted(rows)
+            if is_visible(row.topic)
         ]
-        lag = sum(row.lag or 0 for row in offsets)
-        row = GroupRow(group.group_id, group.group_type, group.state.value, len(group.members), len(offsets), lag)
-        results.append((row, offsets))
-    return results
+        async for group_id, rows in sliced(lags.items())
+    }
 
 
-async def _build_group_row(
-    group: AnyGroup,
-    committed_offsets: CommittedOffsets,
-    components: MonitoredComponents,
-    user: HttpUser,
-    time_slice: TimeSlice,
-) -> GroupRow:
-    lag = partition_count = 0
-    for topic, offsets in list(committed_offsets.items()):
-        if not user.is_authorized(TOPIC_DESCRIBE, topic):
-            await time_slice.count_item_and_maybe_yield()
-            continue
-        partition_count += len(offsets)
-        for index, commit in list(offsets.items()):
-            lag += _find_lag(components, topic, index, commit) or 0
-            await time_slice.count_item_and_maybe_yield()
+def _build_group_row(group: AnyGroup, lags: Sequence[int | None]) -> GroupRow:
     return GroupRow(
         group_id=group.group_id,
         group_type=group.group_type,
         state=group.state.value,
         member_count=len(group.members),
-        partition_count=partition_count,
-        lag=lag,
+        partition_count=len(lags),
+        lag=sum(filter(None, lags)),
     )
 
 
-def compute_lag(partition: Partition | None, commit: CommittedOffset) -> int | None:
-    """Return the end offset minus the committed offset, or None unless this broker leads the partition."""
-    end_offset = visible_end_offset(partition)
-    return None if end_offset is None else end_offset - commit.offset
-
-
-def _find_lag(components: MonitoredComponents, topic: str, index: int, commit: CommittedOffset) -> int | None:
-    partition = components.partitions.find((topic, index))
-    if partition is not None or components.cluster is None:
-        return compute_lag(partition, commit)
-    peer = components.cluster.peer_offsets.partitions.get((topic, index))
-    return None if peer is None or peer.end_offset is None else max(peer.end_offset - commit.offset, 0)
-
-
-def find_other_coordinator(components: MonitoredComponents, group_id: str) -> int | None:
-    """Return the node id of a group's coordinator, if it is another broker of the cluster."""
-    coordinators = components.get_coordinators()
-    if components.cluster is None or coordinators is None:
-        return None
-    topic = coordinators.image.topics_by_name.get(coordinators.groups.TOPIC)
-    leader = NO_LEADER if topic is None else topic.partitions[coordinators.groups.partition_for(group_id)].leader
-    return None if leader in (NO_LEADER, components.config.node_id) else leader
+def find_coordinator(components: MonitoredComponents, group_id: str) -> int:
+    """Return the node id of a group's coordinator, or of this broker if there is none. Creates no offsets topic."""
+    coordinators, leader = components.get_coordinators(), NO_LEADER
+    if components.cluster is not None and coordinators is not None:
+        topic = coordinators.image.topics_by_name.get(coordinators.groups.TOPIC)
+        leader = NO_LEADER if topic is None else topic.partitions[coordinators.groups.partition_for(group_id)].leader
+    return components.config.node_id if leader == NO_LEADER else leader
 
 
 async def read_group(components: MonitoredComponents, user: HttpUser, group_id: str) -> GroupDetail | None:
-    """Read one group.
+    """Read one group that this broker coordinates.
 
     Args:
         components: The broker components to read.
-        user: Offsets and assignments are limited to the topics that this user may describe.
+        user: Offsets, lag and assignments are limited to the topics that this user may describe.
         group_id: The group to describe.
 
     Returns:
@@ -156,103 +150,109 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
         may not describe it, or the coordinators have not started.
 
     Raises:
-        CoordinatorError: The group coordinator is still loading.
+        HttpError: The group coordinator is loading or has moved (503).
     """
     coordinators = components.get_coordinators()
-    if coordinators is None or not user.is_authorized(GROUP_DESCRIBE, group_id, is_audited=True):
+    if coordinators is None or not user.is_authorized(GROUP_DESCRIBE, group_id):
         return None
-    if components.cluster is not None:
-        await components.cluster.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
+    end_offsets = await _refresh_end_offsets(components, coordinators)
     try:
         group = coordinators.groups.get_group(group_id)
         committed_offsets = coordinators.groups.committed_offsets(group_id)
     except GroupIdNotFound:
         return None
-    time_slice = TimeSlice(components.clock.monotonic_ns)
-    protocol = (
-        ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
-    )
-    members = await _read_members(group, coordinators.image, user, time_slice)
-    offset_rows = []
-    for topic, topic_offsets in sorted(committed_offsets.items()):
-        if not user.is_authorized(TOPIC_DESCRIBE, topic):
-            await time_slice.count_item_and_maybe_yield()
-            continue
-        for index, commit in sorted(topic_offsets.items()):
-            offset_rows.append(_build_offset_row(topic, index, commit, _find_lag(components, topic, index, commit)))
-            await time_slice.count_item_and_maybe_yield()
-    group_row = await _build_group_row(group, committed_offsets, components, user, time_slice)
+    except CoordinatorError as error:
+        raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
+    is_visible = cache(partial(user.is_authorized, TOPIC_DESCRIBE))
+    members, owners = await _read_members(group, coordinators.image, is_visible)
     if group.group_type == SHARE_GROUP_TYPE:
-        [(group_row, offset_rows)] = await _read_share_groups([group], coordinators, user)
+        offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
+    else:
+        offsets = []
+        async for topic in sliced(sorted(filter(is_visible, committed_offsets))):
+            commits = dict(committed_offsets.get(topic, {}))
+            offsets += await collect(
+                OffsetRow(
+                    topic=topic,
+                    partition=index,
+                    committed_offset=offset,
+                    end_offset=None if lag is None else offset + lag,
+                    lag=lag,
+                    lag_seconds=None if lag is None or lag > 0 else 0.0,
+                    commit_time_ms=commits[index].commit_timestamp_ms,
+                    client_id=owners.get((topic, index)),
+                )
+                for index, offset, lag in sorted(end_offsets.compute_lags(topic, commits))
+            )
+        await _add_lag_seconds(components, group_id, offsets)
+    current = LagSample(
+        components.clock.now_ms(),
+        sum(max(row.lag or 0, 0) for row in offsets),
+        sum(row.committed_offset for row in offsets),
+    )
     return GroupDetail(
-        broker=read_broker_summary(components, user),
-        group=group_row,
-        protocol=protocol,
+        group=_build_group_row(group, [row.lag for row in offsets]),
+        protocol=", ".join(sorted(group.assignor_counts))
+        if isinstance(group, ConsumerGroup)
+        else group.protocol_name or "",
         members=members,
-        offsets=tuple(offset_rows),
+        offsets=tuple(offsets),
+        coordinator=components.config.node_id,
+        lag_history=(*components.lag_history.samples(group_id, is_visible), current),
+        rebalances=tuple(
+            RebalanceRow(each.time_ms, each.reason, each.client_id)
+            for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_REBALANCES:])
+        ),
     )
 
 
-def _build_offset_row(topic: str, index: int, commit: CommittedOffset, lag: int | None) -> OffsetRow:
-    return OffsetRow(
-        topic=topic,
-        partition=index,
-        committed_offset=commit.offset,
-        end_offset=None if lag is None else commit.offset + lag,
-        lag=lag,
-    )
+async def _add_lag_seconds(components: MonitoredComponents, group_id: str, rows: list[OffsetRow]) -> None:
+    """Fill in the age of the first unconsumed record of the partitions that have a lag."""
+    positions = {
+        (group_id, row.topic, str(row.partition)): at async for at, row in sliced(enumerate(rows)) if (row.lag or 0) > 0
+    }
+    if not positions:
+        return
+    snapshot = await components.read_lag()
+    async for labels, seconds in sliced(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True)):
+        if (at := positions.get(labels)) is not None:
+            is_estimate = components.partitions.find((rows[at].topic, rows[at].partition)) is None
+            rows[at] = rows[at]._replace(lag_seconds=seconds, is_estimate=is_estimate)
 
 
 async def _read_members(
-    group: AnyGroup, image: MetadataImage, user: HttpUser, time_slice: TimeSlice
-) -> tuple[MemberRow, ...]:
-    rows = []
+    group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool]
+) -> tuple[tuple[MemberRow, ...], dict[tuple[str, int], str]]:
+    """Return the first members, and the client id of each partition that is assigned to one of them."""
+    rows, owners = [], {}
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
     for member in list(islice(members, MAX_SHOWN_MEMBERS)):
-        if isinstance(member, ConsumerGroupMember):
-            instance_id, assignment_lines = (
-                member.instance_id,
-                _format_consumer_assignment(member.assigned, image, user),
-            )
-        else:
+        assigned = [(topic, indexes) for topic, indexes in _read_assignment(member, image) if is_visible(topic)]
+        owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
+        lines = _format_assignment(assigned)
+        if isinstance(member, ClassicGroupMember):
             instance_id = member.group_instance_id
-            is_consumer = member.protocol_type == CONSUMER_PROTOCOL_TYPE
-            assignment_lines = _format_classic_assignment(member.assignment, user) if is_consumer else ()
-        rows.append(
-            MemberRow(
-                member_id=member.member_id,
-                instance_id=instance_id,
-                client_id=member.client_id,
-                client_host=member.client_host,
-                assignment=assignment_lines,
-            )
-        )
-        await time_slice.maybe_yield()
-    return tuple(rows)
+            lines = ("too large to display",) if len(member.assignment) > MAX_ASSIGNMENT_BYTES else lines
+        else:
+            instance_id = member.instance_id
+        rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, lines))
+        await asyncio.sleep(0)
+    return tuple(rows), owners
 
 
-def _format_classic_assignment(data: bytes, user: HttpUser) -> tuple[str, ...]:
-    if len(data) > MAX_ASSIGNMENT_BYTES:
-        return ("too large to display",)
-    try:
-        assigned = parse_assignment(data).assigned_partitions if data else []
-    except ProtocolError:
-        return ()
-    return _format_assignment([(entry.topic, entry.partitions) for entry in assigned], user)
+def _read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage) -> Assignment:
+    if isinstance(member, ConsumerGroupMember):
+        topics = image.topics_by_id
+        return [(topics[topic_id].name, indexes) for topic_id, indexes in member.assigned.items() if topic_id in topics]
+    if member.protocol_type == CONSUMER_PROTOCOL_TYPE and 0 < len(member.assignment) <= MAX_ASSIGNMENT_BYTES:
+        with suppress(ProtocolError):
+            return [
+                (entry.topic, entry.partitions) for entry in parse_assignment(member.assignment).assigned_partitions
+            ]
+    return []
 
 
-def _format_consumer_assignment(
-    assigned: Mapping[bytes, Collection[int]], image: MetadataImage, user: HttpUser
-) -> tuple[str, ...]:
-    topics_by_id = image.topics_by_id
-    return _format_assignment(
-        [(topics_by_id[topic_id].name, indexes) for topic_id, indexes in assigned.items() if topic_id in topics_by_id],
-        user,
-    )
-
-
-def _format_assignment(assigned: Sequence[tuple[str, Collection[int]]], user: HttpUser) -> tuple[str, ...]:
-    assigned = [(topic, indexes) for topic, indexes in assigned if user.is_authorized(TOPIC_DESCRIBE, topic)]
+def _format_assignment(assigned: Assignment) -> tuple[str, ...]:
     omitted_count = len(assigned) - MAX_SHOWN_TOPICS
     displayed = [f"{topic}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]]
     return (*displayed, f"and {omitted_count} more topics") if omitted_count > 0 else tuple(displayed)

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import os.path
 from collections import Counter
+from collections.abc import Iterable
 
-from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage
+from odradek.broker.metadata.image import NO_LEADER, PartitionImage, TopicImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.console.model import (
     DeliverySummary,
+    HostedTopic,
     Inventory,
     LogDirRow,
     ObjectStoreRow,
@@ -80,7 +82,12 @@ async def read_inventory(components: MonitoredComponents, user: HttpUser) -> Inv
     log_bytes_by_dir: Counter[str] = Counter()
     delivery_summary_builder = DeliverySummaryBuilder()
     topics = await _read_topics(
-        components, user, coordinators.image, log_counts_by_dir, log_bytes_by_dir, delivery_summary_builder
+        components,
+        user,
+        coordinators.image.topics_by_name.values(),
+        log_counts_by_dir,
+        log_bytes_by_dir,
+        delivery_summary_builder,
     )
     for move in components.log_dir_moves.active_moves():  # a future log uses space in the destination directory
         if user.is_authorized(TOPIC_DESCRIBE, move.tp.topic):
@@ -98,10 +105,17 @@ async def read_inventory(components: MonitoredComponents, user: HttpUser) -> Inv
     )
 
 
+async def read_hosted_topics(components: MonitoredComponents, user: HttpUser) -> list[TopicRow]:
+    """List the topics that `user` may describe, with totals over the partitions of this broker."""
+    coordinators = components.get_coordinators()
+    topics = () if coordinators is None else coordinators.image.topics_by_name.values()
+    return await _read_topics(components, user, topics, Counter(), Counter(), DeliverySummaryBuilder())
+
+
 async def _read_topics(
     components: MonitoredComponents,
     user: HttpUser,
-    image: MetadataImage,
+    topics: Iterable[TopicImage],
     log_counts_by_dir: Counter[str],
     log_bytes_by_dir: Counter[str],
     delivery_summary_builder: DeliverySummaryBuilder,
@@ -109,7 +123,7 @@ async def _read_topics(
     """Build the topic rows. Also add each partition to the two counters and to `delivery_summary_builder`."""
     rows = []
     time_slice = TimeSlice(components.clock.monotonic_ns)
-    for topic in tuple(image.topics_by_name.values()):
+    for topic in tuple(topics):
         if not user.is_authorized(TOPIC_DESCRIBE, topic.name):
             await time_slice.count_item_and_maybe_yield()
             continue
@@ -202,10 +216,8 @@ def read_object_store(components: MonitoredComponents) -> ObjectStoreRow | None:
     )
 
 
-async def read_topic_partitions(
-    components: MonitoredComponents, user: HttpUser, name: str
-) -> tuple[PartitionRow, ...] | None:
-    """List a topic's partitions.
+async def read_topic(components: MonitoredComponents, user: HttpUser, name: str) -> HostedTopic | None:
+    """Read this broker's part of a topic page.
 
     Args:
         components: The broker components to read.
@@ -213,14 +225,14 @@ async def read_topic_partitions(
         name: The topic name.
 
     Returns:
-        One row per partition, or None if the topic does not exist, the user may not describe it, or the broker is
-        still starting.
+        None if the topic does not exist, the user may not describe it, or the broker is still starting.
     """
-    if not user.is_authorized(TOPIC_DESCRIBE, name, is_audited=True):
-        return None
     coordinators = components.get_coordinators()
     topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
-    if topic is None:
+    totals = await _read_topics(
+        components, user, [topic] if topic else [], Counter(), Counter(), DeliverySummaryBuilder()
+    )
+    if topic is None or not totals:
         return None
     time_slice = TimeSlice(components.clock.monotonic_ns)
     rows = []
@@ -229,7 +241,8 @@ async def read_topic_partitions(
         await time_slice.count_item_and_maybe_yield()
         row = _build_partition_row(components, name, index, partition_image)
         rows.append(row if shows_log_dirs or not row.log_dir else row._replace(log_dir=None))
-    return tuple(rows)
+    groups, groups_error = await read_groups(components, user, name)
+    return HostedTopic(totals[0], tuple(rows), tuple(groups), groups_error)
 
 
 def _build_partition_row(

@@ -290,7 +290,10 @@ async def test_group_end_offset_excludes_pending_records(harness: StatusHarness)
         partition.append(build_batch([(None, b"x")] * 4, timestamp=timestamp_ms))
     harness.groups.add(ConsumerGroup("g"), {"later": {0: 1}})
     assert partition.log.high_watermark == 8
-    assert "Committed offset End offset Lag later 0 1 4 3" in (await get_page(harness, "/groups/g")).text
+    assert (
+        "Committed offset End offset Last commit Assigned to later 0 3 \u2013 1 4"
+        in (await get_page(harness, "/groups/g")).text
+    )
 
 
 async def test_truncated_lists_report_omitted_rows(harness: StatusHarness) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -19,11 +20,12 @@ from odradek.broker.monitoring.console.readers.groups import (
     MAX_SHOWN_MEMBERS,
     MAX_SHOWN_PARTITIONS,
     MAX_SHOWN_TOPICS,
-    compute_lag,
     read_group,
     read_groups,
 )
 from odradek.broker.monitoring.http.server import HttpUser
+from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.console import StatusHarness
@@ -66,18 +68,31 @@ async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> Non
     assert await read_groups(harness.context, HttpUser()) == ([], "the group coordinator is loading")
 
 
+def compute_lag(harness: StatusHarness, topic: str, offset: int) -> int | None:
+    [(_, _, lag)] = EndOffsets(harness.host.manager, None).compute_lags(topic, {0: CommittedOffset(offset, -1, "", 0)})
+    return lag
+
+
 def test_lag_counts_to_the_high_watermark_and_is_negative_beyond_it(harness: StatusHarness) -> None:
-    partition = harness.host.manager.get("t", 0)
-    committed = CommittedOffset(3, -1, "", 0)
-    assert compute_lag(partition, committed) == 7
-    assert compute_lag(partition, committed._replace(offset=11)) == -1
-    assert compute_lag(None, committed) is None
+    assert compute_lag(harness, "t", 3) == 7
+    assert compute_lag(harness, "t", 11) == -1
+    assert compute_lag(harness, "unknown", 3) is None
 
 
 def test_lag_is_unknown_on_a_follower(harness: StatusHarness) -> None:
-    partition = harness.host.manager.get("t", 0)
     harness.host.set_leader("t", OTHER_ID, 1)
-    assert compute_lag(partition, CommittedOffset(3, -1, "", 0)) is None
+    assert compute_lag(harness, "t", 3) is None
+
+
+async def test_consumers_of_a_topic_subscribe_to_it_or_have_offsets(harness: StatusHarness) -> None:
+    harness.host.create("other").append(build_batch([(None, b"x")], timestamp=NOW_MS))
+    subscriber = classic_group("subscriber")
+    subscriber.subscribed_topics = frozenset({"t"})
+    harness.groups.add(subscriber)
+    harness.groups.add(ConsumerGroup("both"), {"t": {0: 4}, "other": {0: 0}})
+    harness.groups.add(classic_group("unrelated"), {"other": {0: 0}})
+    rows, _ = await read_groups(harness.context, HttpUser(), "t")
+    assert [(row.group_id, row.lag) for row in rows] == [("subscriber", 0), ("both", 6)]
 
 
 def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarness) -> None:
@@ -85,7 +100,7 @@ def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarn
     for timestamp_ms in (NOW_MS - 1_000, NOW_MS + 5_000):
         partition.append(build_batch([(None, b"x")] * 4, timestamp=timestamp_ms))
     assert partition.log.high_watermark == 8
-    assert compute_lag(partition, CommittedOffset(1, -1, "", 0)) == 3
+    assert compute_lag(harness, "later", 1) == 3
 
 
 async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow, ...]:
@@ -97,14 +112,18 @@ async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow
 async def test_classic_group_detail(harness: StatusHarness) -> None:
     assigned = serialize_assignment({"t": [1, 0]}, subscription=subscription("t"))
     harness.groups.add(classic_group("g", assignment=assigned), {"t": {1: 0, 0: 4}})
+    snapshot = LagSnapshot()
+    snapshot.partition_labels, snapshot.lag_seconds = [("g", "t", "0"), ("other", "t", "0")], [90.0, 5.0]
+    harness.context.read_lag = AsyncMock(return_value=snapshot)
     detail = await read_group(harness.context, HttpUser(), "g")
     assert detail is not None
-    assert detail[1:] == (
+    assert detail[:4] == (
         GroupRow("g", "classic", "Stable", 1, 2, 6),
         "range",
         (MemberRow("app-1", "i-1", "app", "/10.0.0.1", ("t: 0, 1",)),),
-        (OffsetRow("t", 0, 4, 10, 6), OffsetRow("t", 1, 0, 0, 0)),
+        (OffsetRow("t", 0, 4, 10, 6, 90.0, False, 0, "app"), OffsetRow("t", 1, 0, 0, 0, 0.0, False, 0, "app")),
     )
+    assert detail.lag_history == (LagSample(NOW_MS, 6, 4),)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.monitoring.console.model import DeliverySummary, LogDirRow, TopicRow
-from odradek.broker.monitoring.console.readers.resources import read_inventory, read_topic_partitions
+from odradek.broker.monitoring.console.readers.resources import read_inventory, read_topic
 from odradek.broker.monitoring.http.server import HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
@@ -54,7 +54,7 @@ async def test_pending_records_by_topic_partition_and_total(harness: StatusHarne
     resources = await read_inventory(harness.context, HttpUser())
     assert {row.name: row.pending_count for row in resources.topics} == {"t": None, "later": 6}
     assert resources.scheduled_delivery == DeliverySummary(2, 2, 6, NOW_MS + 5_000 + CLOCK_UNCERTAINTY_MS, 0, None)
-    rows = await read_topic_partitions(harness.context, HttpUser(), "later")
+    rows = (await read_topic(harness.context, HttpUser(), "later")).partitions
     assert [(row.pending_count, row.next_due_ms) for row in rows or ()] == [
         (4, NOW_MS + 7_000 + CLOCK_UNCERTAINTY_MS),
         (2, NOW_MS + 5_000 + CLOCK_UNCERTAINTY_MS),
@@ -114,23 +114,23 @@ async def test_only_log_dirs_are_listed_during_startup(harness: StatusHarness) -
     resources = await read_inventory(harness.context, HttpUser())
     assert (resources.topics, resources.groups, resources.groups_error) == ((), (), "")
     assert [row.log_count for row in resources.log_dirs] == [None, None]
-    assert await read_topic_partitions(harness.context, HttpUser(), "t") is None
+    assert await read_topic(harness.context, HttpUser(), "t") is None
 
 
 async def test_partition_rows_include_offsets_and_log_dir(harness: StatusHarness) -> None:
     partition = harness.host.create("t", partitions=2)
     partition.append(batch(7))
     partition.log.increment_log_start_offset(2)
-    rows = await read_topic_partitions(harness.context, HttpUser(), "t")
+    rows = (await read_topic(harness.context, HttpUser(), "t")).partitions
     assert rows is not None
     log = partition.log
     log_dir = str(Path(log.path).parent)
     assert rows[0] == (0, 1, log_dir, 2, 7, 7, 1, log.size_bytes, *[None] * 5, False)
     assert rows[1].partition == 1
-    assert await read_topic_partitions(harness.context, HttpUser(), "unknown") is None
+    assert await read_topic(harness.context, HttpUser(), "unknown") is None
 
 
 async def test_partition_without_local_log_has_row(harness: StatusHarness) -> None:
     harness.host.create("t", replicas=(OTHER_ID,), leader=OTHER_ID)
-    rows = await read_topic_partitions(harness.context, HttpUser(), "t")
+    rows = (await read_topic(harness.context, HttpUser(), "t")).partitions
     assert rows == ((0, OTHER_ID, "", *[None] * 10, False),)

@@ -1,0 +1,85 @@
+"""The topic, retention and group pages in a browser. In the cluster, half of the state is on the other broker."""
+
+from __future__ import annotations
+
+import re
+import time
+from contextlib import closing
+
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from playwright.sync_api import Page, expect
+
+from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
+from tests.integration.console.conftest import TIMEOUT_S
+from tests.integration.console.deployments import Deployment
+from tests.support.raw_client import eventually
+
+TOPIC, DESCRIBE_ONLY, HIDDEN = "pages-orders", "pages-plain", "hidden-pages"
+GROUPS = {"pages-a": "classic", "pages-b": "consumer"}
+"""Their hashes differ by one, so they have different coordinators."""
+
+
+def populate(deployment: Deployment) -> None:
+    """Write ten records, two hours old, to each partition, and commit offset 4 in all groups."""
+    deployment.allow("pages-", TOPIC_DESCRIBE, GROUP_DESCRIBE)
+    deployment.allow(TOPIC, TOPIC_DESCRIBE_CONFIGS)
+    admin = AdminClient({"bootstrap.servers": deployment.bootstrap})
+    topics = [NewTopic(name, 2, 1, config={"retention.ms": "86400000"}) for name in (TOPIC, DESCRIBE_ONLY, HIDDEN)]
+    for created in admin.create_topics(topics).values():
+        created.result(TIMEOUT_S)
+    producer = Producer({"bootstrap.servers": deployment.bootstrap})
+    offsets = [TopicPartition(topic, partition, 4) for topic in (TOPIC, HIDDEN) for partition in range(2)]
+    for entry in offsets * 10:
+        producer.produce(entry.topic, b"x", partition=entry.partition, timestamp=int(time.time() - 7_200) * 1000)
+    assert producer.flush(TIMEOUT_S) == 0
+    for group_id in (*GROUPS, HIDDEN):
+        with closing(create_consumer(deployment, group_id)) as consumer:
+            consumer.commit(offsets=offsets, asynchronous=False)
+
+
+def create_consumer(deployment: Deployment, group_id: str) -> Consumer:
+    settings = {"group.id": group_id, "group.protocol": GROUPS.get(group_id, "classic"), "client.id": "<b>app"}
+    return Consumer({"bootstrap.servers": deployment.bootstrap, "enable.auto.commit": False, **settings})
+
+
+def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, user_page: Page) -> None:
+    page = user_page
+    populate(deployment)
+    page.goto(f"/topics?q={TOPIC}")
+    expect(page.locator("#topics-table").get_by_role("cell", name="20", exact=True)).to_be_visible()
+    page.get_by_role("link", name=TOPIC).click()
+    expect(page.get_by_role("row", name="retention.ms 86400000")).to_contain_text("topic override")
+    expect(page.get_by_role("row", name="segment.ms")).to_contain_text("default")
+    for group_id in GROUPS:
+        expect(page.get_by_role("row", name=f"{group_id} 12")).to_be_visible()
+    assert (HIDDEN in page.content()) != deployment.is_secured
+
+    for partition in range(2):
+        page.goto(f"/topics/{TOPIC}")
+        page.get_by_role("link", name=f"segment of partition {partition}").click()
+        page.get_by_label("Offset", exact=True).fill("7")
+        page.get_by_role("button", name="Predict").click()
+        expect(page.locator(".card", has_text="Earliest")).to_contain_text("in 21 h 5")
+        expect(page.locator("#reasons")).to_contain_text("retention.ms (1 d)")
+        expect(page.locator("#segments-table [aria-current]")).to_contain_text("0\u20139")
+
+    for group_id in GROUPS:
+        with closing(create_consumer(deployment, group_id)) as consumer:
+            consumer.subscribe([TOPIC])
+            eventually(lambda: consumer.poll(0.1), timeout_s=TIMEOUT_S)
+            page.goto("/groups?q=pages-")
+            page.get_by_role("link", name=group_id).click()
+            lag = 12 if deployment.is_secured else 24
+            expect(page.get_by_role("img", name="Lag chart")).to_have_accessible_name(re.compile(f" {lag} records"))
+            expect(page.locator(".card", has_text="Time behind")).to_contain_text("2 h 0 min")
+            expect(page.locator(".card", has_text="Last rebalance")).to_contain_text("<b>app: joined the group")
+            expect(page.locator("#members-table")).to_contain_text(f"{TOPIC}: 0, 1")
+            expect(page.locator(f'a[href="/topics/{TOPIC}/records?partition=1&offset=4"]')).to_have_text("4")
+            assert (HIDDEN in page.content()) != deployment.is_secured
+
+    if deployment.is_secured:
+        page.goto(f"/topics/{DESCRIBE_ONLY}")
+        expect(page.locator("#settings")).to_contain_text("requires DESCRIBE_CONFIGS")
+        paths = (f"/topics/{DESCRIBE_ONLY}/retention", f"/topics/{HIDDEN}/retention", f"/groups/{HIDDEN}")
+        assert [page.request.get(path).status for path in paths] == [403, 404, 404]
