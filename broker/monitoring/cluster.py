@@ -60,8 +60,8 @@ class ClusterMonitor:
     def find_problems(self) -> Iterator[RemoteProblem]:
         """Yield the faults of PostgreSQL, the write-ahead log and checkpoints."""
         if (reason := self.context.database.heartbeat_connection.last_error) is not None:
-            yield RemoteProblem("PostgreSQL is unavailable", reason)
+            yield RemoteProblem("PostgreSQL is unavailable", reason, "DATABASE_UNAVAILABLE")
         if self.wal.capacity.is_rejecting:
-            yield RemoteProblem("The write-ahead log is full", "produce requests are rejected")
+            yield RemoteProblem("The write-ahead log is full", "produce requests are rejected", "WAL_FULL")
         if (reason := self.checkpointer.last_error) is not None:
-            yield RemoteProblem("Checkpoints are failing", reason)
+            yield RemoteProblem("Checkpoints are failing", reason, "CHECKPOINTS_STALLED")

@@ -20,6 +20,7 @@ from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.health_history import HealthHistory
 from odradek.broker.monitoring.lag.history import LagHistory
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
@@ -141,6 +142,7 @@ class MonitoredComponents:
             self.partitions.topic_stats, self.stats, self.loop_monitor, self.clock.monotonic_ns
         )
         self.recent_logs = RecentLogHandler()
+        self.health_history = HealthHistory()
         self.request_errors = RequestErrorLog(self.clock.now_ms)
         self.peer_offsets = None if self.cluster is None else self.cluster.peer_offsets
         self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock)

@@ -30,11 +30,14 @@ class TieredLogState(NamedTuple):
 
 
 class RemoteProblem(NamedTuple):
-    """A fault of the remote tier. Only `detail` may name a topic, and `summary` may count partitions."""
+    """A fault of the remote tier. Only `detail` may name a topic, and `summary` may count partitions.
+
+    `kind` names the console's `Problem`. It is None for a summary of partitions, which the console lists by topic.
+    """
 
     summary: str
     detail: str
-    counts_partitions: bool = False
+    kind: str | None = None
 
 
 class RemoteTierMonitor:
@@ -76,20 +79,22 @@ class RemoteTierMonitor:
         """Return at most one problem of each kind, with the first affected partition as its example."""
         stats, problems = self.stats, []
         if stats.store_error is not None:
-            problems.append(RemoteProblem("The object store is unavailable", stats.store_error))
+            problems.append(RemoteProblem("The object store is unavailable", stats.store_error, "STORE_UNAVAILABLE"))
         if stats.fencing_error is not None:
-            problems.append(RemoteProblem("This broker is fenced from the object store", stats.fencing_error))
+            problems.append(
+                RemoteProblem("This broker is fenced from the object store", stats.fencing_error, "STORE_FENCED")
+            )
         if (failure := self.catalog_failure) is not None:
-            problems.append(RemoteProblem("The catalog of remote segments has failed", failure))
+            problems.append(RemoteProblem("The catalog of remote segments has failed", failure, "CATALOG_FAILED"))
         if stats.damaged_segments:
             (partition, base_offset), reason = next(iter(stats.damaged_segments.items()))
             summary = f"Missing or corrupt remote segments ({len(stats.damaged_segments):,})"
             detail = f"{partition} at offset {base_offset}: {reason}; put the object back, or skip the segment"
-            problems.append(RemoteProblem(summary, detail, True))
+            problems.append(RemoteProblem(summary, detail))
         if stats.copy_errors:
             partition, reason = next(iter(stats.copy_errors.items()))
             summary = f"Partitions that cannot be copied to the remote tier ({len(stats.copy_errors):,})"
-            problems.append(RemoteProblem(summary, f"{partition}: {reason}", True))
+            problems.append(RemoteProblem(summary, f"{partition}: {reason}"))
         return problems
 
     async def recheck_store(self) -> None:

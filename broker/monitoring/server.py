@@ -12,6 +12,8 @@ from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.monitoring.console import lazy
 from odradek.broker.monitoring.damage import describe_storage_problems
+from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.health_sampling import sample_health_periodically
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpGate, HttpServer
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
@@ -100,6 +102,12 @@ class MonitoringServer:
                 "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
             )
             self._scheduler.schedule_periodic("lag samples", LAG_SAMPLE_INTERVAL_MS, self._components.sample_lag)
+            self._scheduler.schedule_periodic(
+                "health samples",
+                HEALTH_SAMPLE_INTERVAL_MS,
+                partial(sample_health_periodically, self._components),
+                initial_delay_ms=SAMPLE_INTERVAL_MS,
+            )
 
     async def close(self) -> None:
         """Stop listening and cancel requests in progress."""

@@ -147,6 +147,10 @@ class PartitionManager:
         """The number of partitions whose log directory is offline."""
         return len(self._offline) + len(self._leaderless_epochs)
 
+    def list_offline(self) -> list[TopicPartition]:
+        """Return the partitions that `offline_count` counts."""
+        return [TopicPartition(*key) for key in (*self._offline, *self._leaderless_epochs)]
+
     def log_offline_partitions(self) -> None:
         """Log the number of partitions that are leaderless after startup because their logs are missing."""
         if self._leaderless_epochs:

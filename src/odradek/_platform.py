@@ -483,6 +483,13 @@ def read_io_counter(name: str) -> int | None:
     return None
 
 
+def read_process_usage() -> tuple[int, int]:
+    """Return the resident size in bytes and the number of open file descriptors, or zeros without /proc."""
+    with suppress(OSError):
+        return int(_read_text("/proc/self/statm").split()[1]) * mmap.PAGESIZE, len(os.listdir("/proc/self/fd"))
+    return 0, 0
+
+
 def memory_limit_bytes(read: Callable[[str], str] = _read_text, physical_bytes: int | None = None) -> int:
     """Return the minimum of physical memory and the limits of the process's cgroups, if any.
 

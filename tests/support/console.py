@@ -109,7 +109,12 @@ class StatusHarness:
         self.host = PartitionHost(*directories, executors=Executors())
         self.groups = FakeGroupCoordinator()
         self.transactions = SimpleNamespace(
-            TOPIC="__transaction_state", count_partitions=lambda: self.transaction_partitions, failed_partitions=list
+            TOPIC="__transaction_state",
+            count_partitions=lambda: self.transaction_partitions,
+            failed_partitions=list,
+            shards=list,
+            retrying_marker_count=0,
+            max_timeout_ms=900_000,
         )
         self.transaction_partitions: Counter[str] = Counter(active=50)
         self.coordinators: Any = _FakeCoordinators(self)
@@ -142,9 +147,9 @@ class StatusHarness:
             log_manager=self.host.logs,
             log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
             client_metrics=unused,
-            client_quotas=unused,
+            client_quotas=cast(Any, SimpleNamespace(managers=())),
             connection_quotas=unused,
-            fsync_stats=unused,
+            fsync_stats=cast(Any, SimpleNamespace(latency_by_dir={})),
             config=BrokerConfig(node_id=1),
             retention=cast(Any, self.retention),
             get_coordinators=lambda: self.coordinators,

@@ -69,7 +69,7 @@ async def list_end_offsets(
 
 
 async def list_peer_offsets(
-    client: PeerClient, leader: int, keys: Iterable[tuple[str, int]], timestamp: int
+    client: PeerClient, leader: int, keys: Iterable[tuple[str, int]], timestamp: int, *, is_read_committed: bool = False
 ) -> dict[tuple[str, int], int]:
     """Send one ListOffsets request to another broker.
 
@@ -78,6 +78,7 @@ async def list_peer_offsets(
         leader: The broker.
         keys: Topic names and partition indexes, grouped by topic.
         timestamp: EARLIEST or LATEST.
+        is_read_committed: Makes LATEST return the last stable offset.
 
     Returns:
         The offsets of the partitions without an error.
@@ -91,7 +92,12 @@ async def list_peer_offsets(
         )
         for name, group in groupby(keys, itemgetter(0))
     ]
-    request = ListOffsetsRequest(replica_id=CONSUMER_REPLICA_ID, topics=topics, timeout_ms=PARTITION_TIMEOUT_MS)
+    request = ListOffsetsRequest(
+        replica_id=CONSUMER_REPLICA_ID,
+        isolation_level=int(is_read_committed),
+        topics=topics,
+        timeout_ms=PARTITION_TIMEOUT_MS,
+    )
     response = await client.request(leader, request, LIST_OFFSETS_VERSION)
     return {
         (topic.name, partition.partition_index): partition.offset

@@ -67,6 +67,10 @@ class RebalanceLog:
         """Return the recent rebalances of the group `group_id`, oldest first."""
         return self._by_group.get(group_id, ())
 
+    def items(self) -> list[tuple[str, Sequence[Rebalance]]]:
+        """Return each group id with its recent rebalances."""
+        return list(self._by_group.items())
+
     def remove(self, group_id: str) -> None:
         """Forget the deleted group `group_id`."""
         self._by_group.pop(group_id, None)

@@ -190,6 +190,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._is_timeout_scan_running = False
         self.completing_transaction_count = 0
         self.timed_out_count = 0
+        self.max_timeout_ms = config.max_timeout_ms
 
     # -- lifecycle --------------------------------------------------------------------------------------------------
 

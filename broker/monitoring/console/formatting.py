@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import UTC, datetime
+from heapq import nsmallest
 
 NO_VALUE = "\u2013"
 MAX_DATE_MS = 253_402_300_799_000
@@ -10,6 +12,7 @@ MAX_DATE_MS = 253_402_300_799_000
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _NBSP = "\u00a0"
 _MAX_DISPLAYED_SECONDS = 1000 * 365 * 86_400
+_MAX_NAMED_PARTITIONS = 3
 _TIME_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 
 
@@ -29,6 +32,12 @@ def format_compact_count(value: int) -> str:
 def pluralize(number: int, noun: str, plural_suffix: str = "s") -> str:
     """Format a count and its noun, such as "1 topic" or "2 topics"."""
     return f"{number:,} {noun}{'' if number == 1 else plural_suffix}"
+
+
+def format_partitions(topic: str, indexes: Collection[int]) -> str:
+    """Name the first of the partitions `indexes` of `topic`, such as "orders-0, orders-2, orders-3 and 5 more"."""
+    names = ", ".join(f"{topic}-{index}" for index in nsmallest(_MAX_NAMED_PARTITIONS, indexes))
+    return names + (f" and {count:,} more" if (count := len(indexes) - _MAX_NAMED_PARTITIONS) > 0 else "")
 
 
 def format_bytes(value: float | None) -> str:

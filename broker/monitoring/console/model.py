@@ -33,10 +33,39 @@ class Visibility(Enum):
 
 
 class HealthIssue(NamedTuple):
-    """An error or warning with a human-readable description."""
+    """A current problem. `kind` is the name of a `diagnosis.problems.Problem` in lower case."""
 
     level: HealthLevel
     message: str
+    kind: str = ""
+    cause: str = ""
+    next_step: str = ""
+    command: str = ""
+    topic: str | None = None
+    group_id: str | None = None
+    transactional_id: str | None = None
+    record_partition: int | None = None
+    record_offset: int | None = None
+    """The first record that is worth inspecting, such as the one at which a group is stuck."""
+    node_id: int | None = None
+    """The broker that has reported the problem, unless it is this one."""
+
+
+class RequestErrorRow(NamedTuple):
+    """An error that a client has received in `total` responses. Fields that are unknown or hidden are empty."""
+
+    api: str
+    error: str
+    explanation: str
+    is_transient: bool
+    topic: str
+    group_id: str
+    client_id: str
+    host: str
+    principal: str
+    total: int
+    last_ms: int
+    node_id: int
 
 
 class BrokerInfo(NamedTuple):
@@ -366,6 +395,7 @@ class Overview(NamedTuple):
     """None if there is no object store."""
     cluster: ClusterSummary | None = None
     """None on a single node."""
+    request_errors: tuple[RequestErrorRow, ...] = ()
 
 
 class SettingRow(NamedTuple):

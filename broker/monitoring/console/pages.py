@@ -11,6 +11,7 @@ import os.path
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES, resources
 from odradek.broker.monitoring.console.client import ConsoleClient
+from odradek.broker.monitoring.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.monitoring.console.model import (
     Overview,
@@ -26,7 +27,7 @@ from odradek.broker.monitoring.console.readers.resources import read_inventory, 
 from odradek.broker.monitoring.console.readers.security import read_security
 from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.console.serialization import encode_json, truncate_overview
-from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse, HttpUser
+from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.runtime.executors import RunInExecutor
 
 HTML_CONTENT_TYPE = "text/html; charset=utf-8"
@@ -50,8 +51,8 @@ class ConsolePages:
         }
         # "*" stands for a topic name or group id. A new top-level path must also be added to `lazy.PATHS`.
         self._pages: dict[str, PageHandler] = {
-            "/": lambda page: self._read_overview_page(page.user),
-            "/status.json": lambda page: self._read_overview_page(page.user),
+            "/": self._read_overview_page,
+            "/status.json": self._read_overview_page,
             **resources.PAGES,
         }
         self._forms: dict[str, PageHandler] = {}  # these also accept POST
@@ -91,7 +92,10 @@ class ConsolePages:
         handler = self._pages.get(pattern) or self._forms.get(pattern)
         if handler is None:
             raise HttpError("404 Not Found", "page not found")
-        result = await handler(self._create_context(request, name))
+        page = self._create_context(request, name)
+        if request.method != "POST" and pattern != "/topics/*/records":  # which may be refreshed every second
+            await gather_issues(page)
+        result = await handler(page)
         return result if isinstance(result, HttpResponse) else await self._render(request, result)
 
     def _create_context(self, request: HttpRequest, name: str = "") -> PageContext:
@@ -106,10 +110,12 @@ class ConsolePages:
         body = await self._run_in_executor(lambda: page.html().encode())
         return HttpResponse(page.status, HTML_CONTENT_TYPE, body, CONTENT_SECURITY_POLICY)
 
-    async def _read_overview_page(self, user: HttpUser) -> PageRenderers:
-        components = self._components
-        inventory = await read_inventory(components, user)
-        overview = Overview(broker=read_broker_summary(components, user), inventory=inventory)
+    async def _read_overview_page(self, page: PageContext) -> PageRenderers:
+        components, user = self._components, page.user
+        inventory, request_errors = await read_inventory(components, user), await gather_request_errors(page)
+        overview = Overview(
+            broker=read_broker_summary(components, user), inventory=inventory, request_errors=request_errors
+        )
         visibility = overview.broker.visibility
         if visibility is not Visibility.RESOURCES:
             overview = overview._replace(

@@ -22,7 +22,9 @@ from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.monitoring.console.client import UNAVAILABLE
 from odradek.broker.monitoring.console.context import PageContext
+from odradek.broker.monitoring.console.readers.diagnosis import read_issues
 from odradek.broker.monitoring.console.readers.groups import read_group, read_groups
+from odradek.broker.monitoring.console.readers.request_errors import read_request_errors
 from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_topic
 from odradek.broker.monitoring.console.readers.retention import read_retention
 from odradek.broker.monitoring.http.server import HttpError, HttpUser
@@ -32,7 +34,16 @@ Reader = Callable[..., Awaitable[T]]
 """Takes the components, the user and JSON scalars. Its return annotation tells how to decode the result."""
 
 READERS: dict[str, Reader[Any]] = {
-    reader.__name__: reader for reader in (read_group, read_groups, read_hosted_topics, read_retention, read_topic)
+    reader.__name__: reader
+    for reader in (
+        read_group,
+        read_groups,
+        read_hosted_topics,
+        read_issues,
+        read_request_errors,
+        read_retention,
+        read_topic,
+    )
 }
 MAX_CALL_BYTES = 16_384
 TIMEOUT_S = 3.0

@@ -30,7 +30,8 @@ def encode_json(value: Any) -> bytes:
 
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, BrokerHealth):
-        return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(value)}
+        listed = value._replace(issues=value.issues[:ROWS_PER_PAGE])
+        return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(listed)}
     if isinstance(value, tuple):
         return _to_json_object(value) if hasattr(value, "_asdict") else [_to_json_value(item) for item in value]
     return value.value if isinstance(value, Enum) else value

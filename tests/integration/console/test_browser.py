@@ -220,12 +220,12 @@ def test_offline_log_dir_is_reported(page: Page, broker: BrokerProcess) -> None:
     reload_until(page, base_url(broker), is_reported, "offline partitions")
     summary = text(page, "#health-summary")
     assert f"Log directory {log_dir} is offline: log directory {log_dir} was removed or replaced" in summary
-    assert "2 partitions cannot be served: their logs are offline." in summary
+    assert re.search(r"t-\d, t-\d cannot be served", summary)
     assert "Error:" in summary
     assert table(page, "log-dirs")[str(log_dir)]["State"] == "offline"
     assert "log directory offline" in text(page, "#recent-logs")
     page.goto(base_url(broker) + "/groups")
-    assert re.search(r"\d+ issues", text(page, "#banner"))
+    assert re.search(r"\d+ problems", text(page, "#banner"))
 
 
 def test_startup_progress_is_shown(page: Page, console: list[str], broker: BrokerProcess) -> None:

@@ -227,7 +227,7 @@ async def _read_members(
     rows, owners = [], {}
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
     for member in list(islice(members, MAX_SHOWN_MEMBERS)):
-        assigned = [(topic, indexes) for topic, indexes in _read_assignment(member, image) if is_visible(topic)]
+        assigned = [(topic, indexes) for topic, indexes in read_assignment(member, image) if is_visible(topic)]
         owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
         lines = _format_assignment(assigned)
         if isinstance(member, ClassicGroupMember):
@@ -240,7 +240,8 @@ async def _read_members(
     return tuple(rows), owners
 
 
-def _read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage) -> Assignment:
+def read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage) -> Assignment:
+    """Return the partitions of `member`, named after `image`. They are empty if its assignment cannot be parsed."""
     if isinstance(member, ConsumerGroupMember):
         topics = image.topics_by_id
         return [(topics[topic_id].name, indexes) for topic_id, indexes in member.assigned.items() if topic_id in topics]

@@ -82,7 +82,7 @@ async def get_page(harness: StatusHarness, path: str, query: str = "") -> Parsed
 
 async def test_empty_broker_shows_placeholders(harness: StatusHarness) -> None:
     document = await get_page(harness, "/")
-    for text in ("Running", "No issues detected.", "no samples yet", "No topics yet.", "No groups yet."):
+    for text in ("Running", "No problems detected.", "no samples yet", "No topics yet.", "No groups yet."):
         assert text in document.text
     assert "None since startup." in document.text
     assert "Active log directory moves" not in document.text
@@ -190,7 +190,7 @@ async def test_health_issues_appear_on_every_page(harness: StatusHarness) -> Non
     overview = await get_page(harness, "/")
     assert f"Error: Log directory {log_dir.path} is offline: no such device" in overview.text
     assert "Running with errors · node 1 · Odradek" in overview.text
-    assert "1 issue." in (await get_page(harness, "/topics")).text
+    assert "1 problem." in (await get_page(harness, "/topics")).text
 
 
 @pytest.mark.parametrize(

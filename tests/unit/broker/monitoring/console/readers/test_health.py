@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from odradek.broker.monitoring.console.model import BrokerHealth, HealthIssue, HealthLevel
-from odradek.broker.monitoring.console.readers.health import MAX_LISTED_ISSUES, read_broker_summary
+from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.http.server import HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
 from tests.support.console import StatusHarness, fake_move
 from tests.support.partition_host import NOW_MS
 
@@ -54,7 +55,7 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
     harness.host.manager.handle_log_dir_failure(second_dir, StorageFailure("no such device", second_dir.path))
     assert read_issues(harness) == [
         (HealthLevel.ERROR, f"Log directory {second_dir.path} is offline: no such device"),
-        (HealthLevel.ERROR, "1 partition cannot be served: its log is offline."),
+        (HealthLevel.ERROR, "u-0 cannot be served."),
         (HealthLevel.WARNING, f"Log directory {first_dir.path} has 3% free space."),
     ]
     assert read_broker_summary(harness.context, HttpUser()).health.level is HealthLevel.ERROR
@@ -72,16 +73,11 @@ def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusH
     ]
 
 
-def test_stalled_log_dir_moves_are_listed_up_to_limit(harness: StatusHarness) -> None:
-    harness.moves += [
-        fake_move(harness.host),
-        *[fake_move(harness.host, last_error="no space left")] * (MAX_LISTED_ISSUES + 2),
-    ]
-    issues = read_issues(harness)
-    destination = harness.host.logs.dirs[1].path
-    assert issues[0] == (HealthLevel.WARNING, f"The move of t-0 to {destination} is stalled: no space left")
-    assert issues[-1] == (HealthLevel.WARNING, "2 more moves are stalled.")
-    assert len(issues) == MAX_LISTED_ISSUES + 1
+def test_stalled_log_dir_moves_are_listed_by_topic(harness: StatusHarness) -> None:
+    harness.moves += [fake_move(harness.host, tp=TopicPartition("t", n), last_error="full" * n) for n in range(6)]
+    [(level, message)] = read_issues(harness)
+    assert level is HealthLevel.WARNING
+    assert message.startswith("The move of t-1, t-2, t-3 and 2 more to another log directory is stalled: full")
 
 
 def test_cleaner_failures_are_reported(harness: StatusHarness) -> None:
@@ -89,7 +85,7 @@ def test_cleaner_failures_are_reported(harness: StatusHarness) -> None:
     harness.cleaner.has_last_scan_failed = True
     harness.cleaner.failure_tracker.mark_uncleanable(log, "a batch without keys")
     assert read_issues(harness) == [
-        (HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact; see the broker log."),
+        (HealthLevel.ERROR, "The log cleaner cannot scan for logs to compact."),
         (HealthLevel.WARNING, "t-0 cannot be compacted: a batch without keys"),
     ]
 
@@ -105,7 +101,7 @@ async def test_slow_disk_loop_stalls_and_failed_requests_are_reported(
     await harness.context.sampler.take_sample()
     assert read_issues(harness) == [
         (HealthLevel.WARNING, "Slow disk writes are delaying producers on 2 partitions."),
-        (HealthLevel.WARNING, "Requests failed in the last minute; see the broker log."),
+        (HealthLevel.WARNING, "Requests failed in the last minute."),
         (HealthLevel.WARNING, "The event loop stalled for more than 0.25 seconds 1 time in the last minute."),
     ]
     for _ in range(12):

@@ -1,0 +1,207 @@
+"""Reads the snapshots of groups and transactions that the checks evaluate. ACLs are applied later, to the findings."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.console.diagnosis.groups import (
+    STUCK_MS,
+    Consumer,
+    Consumption,
+    PartitionLag,
+    RepeatedError,
+    find_stuck,
+)
+from odradek.broker.monitoring.console.diagnosis.transactions import OpenTransaction
+from odradek.broker.monitoring.console.model import RequestErrorRow
+from odradek.broker.monitoring.console.readers.groups import read_assignment
+from odradek.broker.monitoring.console.readers.request_errors import read_all_request_errors
+from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.storage.types import TopicPartition
+
+TREND_SAMPLES = STUCK_MS // LAG_SAMPLE_INTERVAL_MS + 1
+MIN_ERROR_COUNT = 3
+MAX_CLIENT_ID_LENGTH = 120
+MAX_PEER_PARTITIONS = 1_000
+PEER_TIMEOUT_S = 0.5
+
+
+async def read_active_transactions(coordinators: Coordinators) -> dict[str, TransactionMetadata]:
+    """Return the unfinished transactions of `coordinators` by transactional id."""
+    entries = (entry for shard in coordinators.transactions.shards() for entry in shard.transactions.copy().items())
+    return {key: transaction async for key, transaction in sliced(entries) if transaction.state not in IDLE_STATES}
+
+
+async def read_open_transactions(
+    components: MonitoredComponents, active: Mapping[str, TransactionMetadata]
+) -> dict[TopicPartition, OpenTransaction]:
+    """Return the oldest open transaction of each partition in `components`, named after the `active` transactions."""
+    ids = {transaction.producer_id: key for key, transaction in active.items()}
+    now_ms, transactions = components.clock.now_ms(), {}
+    async for tp, unstable in sliced(components.health_history.unstable_offsets.items()):
+        partition = components.partitions.find(tp)
+        producers = () if partition is None else partition.log.active_producers()
+        entries = (entry for entry in producers if 0 <= entry.current_txn_first_offset <= unstable.offset)
+        if (entry := next(entries, None)) is not None:
+            key = ids.get(entry.producer_id)
+            transactions[tp] = OpenTransaction(
+                first_offset=entry.current_txn_first_offset,
+                producer_id=entry.producer_id,
+                age_ms=now_ms - unstable.since_ms,
+                transactional_id=key if key is not None and tp in active[key].partitions else None,
+            )
+    return transactions
+
+
+class ConsumptionReader:
+    """Combines the current lag with its history, the group's members and their errors.
+
+    Args:
+        components: The broker components to read.
+        coordinators: The running coordinators.
+        transactions: The open transactions of the partitions that this broker leads.
+    """
+
+    def __init__(
+        self,
+        components: MonitoredComponents,
+        coordinators: Coordinators,
+        transactions: Mapping[TopicPartition, OpenTransaction],
+    ) -> None:
+        self._components = components
+        self._coordinators = coordinators
+        self._transactions = dict(transactions)
+        self._now_ms = components.clock.now_ms()
+        self._time_slice = TimeSlice()
+        self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
+        for row in read_all_request_errors(components):
+            if row.total >= MIN_ERROR_COUNT and self._now_ms - row.last_ms < STUCK_MS:
+                self._errors[row.group_id, row.topic].append(row)
+
+    async def read(self) -> AsyncIterator[Consumption]:
+        """Yield a snapshot for each group and topic with a lag."""
+        snapshot = await self._components.read_lag()
+        shards = self._coordinators.groups.shards()
+        groups = {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
+        last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
+        lags: defaultdict[tuple[str, str], list[PartitionLag]] = defaultdict(list)
+        async for (group_id, topic, label), offset, lag, seconds in sliced(
+            zip(
+                snapshot.partition_labels + snapshot.share_labels,
+                snapshot.committed_offsets + snapshot.share_start_offsets,
+                snapshot.lags + snapshot.share_lags,
+                snapshot.lag_seconds + [None] * len(snapshot.share_lags),
+                strict=True,
+            )
+        ):
+            if lag is not None and lag > 0 and offset >= 0 and group_id in groups:
+                commit = groups[group_id][0].offsets.get_group_offsets(group_id).get(topic, {}).get(int(label))
+                age_ms = None if commit is None else self._now_ms - commit.commit_timestamp_ms
+                partition = PartitionLag(int(label), offset, lag, seconds, commit_age_ms=age_ms)
+                lags[group_id, topic].append(self._add_log_state(group_id, topic, partition))
+        await self._add_peer_transactions(lags)
+        async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
+            group, history = groups[group_id][1], self._components.lag_history.topics(group_id).get(topic)
+            last_commit_ms = 1000 * (last_commits.get((group_id,)) or 0)
+            has_trend = history is not None and len(history.lags) >= TREND_SAMPLES
+            consumption = Consumption(
+                group_id=group_id,
+                topic=topic,
+                partitions=partitions,
+                member_count=len(group.members),
+                idle_ms=None if group.group_type == "share" else int(self._now_ms - last_commit_ms),
+                recent_lags=history.lags[-TREND_SAMPLES:] if history is not None and has_trend else (),
+            )
+            stuck = find_stuck(partitions)
+            yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
+
+    def _add_log_state(self, group_id: str, topic: str, lag: PartitionLag) -> PartitionLag:
+        history = self._components.lag_history.topics(group_id).get(topic)
+        stall = None if history is None else history.stalled.get(lag.partition)
+        stalled_ms = self._now_ms - stall.since_ms if stall is not None and stall.offset == lag.offset else 0
+        key, peers = (topic, lag.partition), self._components.peer_offsets
+        start_offset, may_be_marker = 0, lag.lag == 1 and stalled_ms > 0
+        if (partition := self._components.partitions.find(key)) is not None:
+            start_offset = partition.log.log_start_offset
+            may_be_marker = may_be_marker and any(
+                entry.last_offset < lag.offset and entry.coordinator_epoch >= 0 and not entry.has_ongoing_transaction
+                for entry in partition.log.active_producers()
+            )
+        elif peers is not None and key in peers.partitions:
+            start_offset = peers.partitions[key].start_offset
+        is_share = lag.commit_age_ms is None
+        return lag._replace(
+            stalled_ms=stalled_ms,
+            log_start_offset=0 if is_share else start_offset,
+            may_be_marker=may_be_marker and not is_share,
+        )
+
+    async def _add_peer_transactions(self, lags: Mapping[tuple[str, str], Sequence[PartitionLag]]) -> None:
+        """Ask other leaders for the last stable offsets of the stuck partitions."""
+        peers = self._components.peer_offsets
+        if peers is None or (client := peers.client) is None:
+            return
+        from odradek.broker.api.fetch.end_offsets import list_peer_offsets
+        from odradek.broker.api.fetch.list_offsets import LATEST
+        from odradek.broker.cluster.peers import PeerUnavailable
+
+        stuck = {(topic, each.partition) for (_, topic), partitions in lags.items() for each in find_stuck(partitions)}
+        keys_by_leader: defaultdict[int, list[tuple[str, int]]] = defaultdict(list)
+        for name, index in sorted(stuck & peers.partitions.keys())[:MAX_PEER_PARTITIONS]:
+            if (topic := self._coordinators.image.topics_by_name.get(name)) and index < len(topic.partitions):
+                keys_by_leader[topic.partitions[index].leader].append((name, index))
+
+        async def ask(leader: int, keys: list[tuple[str, int]]) -> None:
+            end_offsets = {key: peers.partitions[key].end_offset for key in keys if key in peers.partitions}
+            with suppress(PeerUnavailable, TimeoutError):  # the cause is then less specific
+                async with asyncio.timeout(PEER_TIMEOUT_S):
+                    offsets = await list_peer_offsets(client, leader, keys, LATEST, is_read_committed=True)
+                for key, offset in offsets.items():
+                    if offset < (end_offsets.get(key) or 0):
+                        self._transactions[TopicPartition(*key)] = OpenTransaction(offset)
+
+        await asyncio.gather(*(ask(leader, keys) for leader, keys in keys_by_leader.items()))
+
+    async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:
+        """Add the possible causes for the partition `stuck`."""
+        tp = TopicPartition(consumption.topic, stuck.partition)
+        blocker = self._transactions.get(tp)
+        if blocker is not None and stuck.offset < blocker.first_offset - 1:  # it may stop before a marker
+            blocker = None
+        owner, is_unassigned = await self._find_owner(group, tp)
+        detailed = stuck._replace(owner=owner, blocker=blocker, may_be_marker=stuck.may_be_marker and not blocker)
+        return consumption._replace(
+            partitions=[detailed if each is stuck else each for each in consumption.partitions],
+            is_rebalancing=group.state
+            in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE),
+            is_unassigned=is_unassigned,
+            error=self._find_error(group.group_id, tp.topic, owner),
+        )
+
+    async def _find_owner(self, group: AnyGroup, tp: TopicPartition) -> tuple[Consumer | None, bool]:
+        """Return the member that a partition is assigned to, and whether it is certain that there is none."""
+        is_certain = False
+        members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
+        async for member in sliced(list(members), self._time_slice):
+            assignment = read_assignment(member, self._coordinators.image)
+            if any(topic == tp.topic and tp.partition in indexes for topic, indexes in assignment):
+                return Consumer(member.client_id[:MAX_CLIENT_ID_LENGTH], member.client_host), False
+            is_certain = is_certain or bool(assignment)  # an assignment that cannot be parsed is empty
+        return None, is_certain
+
+    def _find_error(self, group_id: str, topic: str, owner: Consumer | None) -> RepeatedError | None:
+        rows = [*self._errors.get((group_id, ""), ()), *self._errors.get((group_id, topic), ())]
+        if owner is not None:  # Fetch requests do not name their group
+            client = owner.client_id, owner.host.removeprefix("/")
+            rows += (row for row in self._errors.get(("", topic), ()) if (row.client_id, row.host) == client)
+        row = max(rows, key=lambda row: row.total, default=None)
+        return None if row is None else RepeatedError(row.api, row.error, Consumer(row.client_id, row.host), row.total)

@@ -1,0 +1,132 @@
+"""Reads the counters and gauges of `HealthHistory`. The rules in `console.diagnosis.trends` refer to them by name."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.health_history import HealthSample
+from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.slicing import sliced
+from odradek.protocol.errors import ErrorCode
+from odradek.storage.types import TopicPartition
+
+MAX_DELIVERY_DELAY_MS = 60_000
+MAX_OVERDUE_TOPICS = 100
+_SERVER_ERRORS = (ErrorCode.UNKNOWN_SERVER_ERROR, ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.CORRUPT_MESSAGE)
+
+
+class _SampleBuilder:
+    def __init__(self) -> None:
+        self.series: defaultdict[str, dict[str, float]] = defaultdict(dict)
+
+    def add(self, name: str, value: float, label: str = "") -> None:
+        if value:
+            self.series[name][label] = self.series[name].get(label, 0) + value
+
+    def add_slow(self, name: str, histogram: Histogram, bound_seconds: float, label: str = "") -> None:
+        """Add the number of observations above one of the histogram's bounds, and the number of all."""
+        self.add(name, sum(histogram.counts[histogram.bounds.index(bound_seconds) + 1 :]), label)
+        self.add(f"{name}.total", histogram.count, label)
+
+
+async def sample_health(components: MonitoredComponents) -> HealthSample:
+    """Update the health history of `components` and return the current values."""
+    builder, now_ms = _SampleBuilder(), components.clock.now_ms()
+    last_stable_offsets: dict[TopicPartition, int] = {}
+    overdue_counts: Counter[str] = Counter()
+    async for partition in sliced(tuple(components.partitions)):
+        offsets, delivery = partition.log.offsets, partition.delivery
+        if offsets.last_stable_offset < offsets.high_watermark:
+            last_stable_offsets[partition.tp] = offsets.last_stable_offset
+        if (
+            delivery is not None
+            and delivery.unreleased_offset_count > 0
+            and (delivery.due_ms is None or now_ms - delivery.due_ms > MAX_DELIVERY_DELAY_MS)
+        ):
+            overdue_counts[partition.tp.topic] += 1
+    for topic, count in overdue_counts.most_common(MAX_OVERDUE_TOPICS):
+        builder.add("overdue_partitions", count, topic)
+    _add_requests(builder, components)
+    _add_storage(builder, components)
+    _add_security(builder, components)
+    _add_cluster(builder, components)
+    sample = HealthSample(now_ms, dict(builder.series))
+    components.health_history.update(sample, last_stable_offsets)
+    return sample
+
+
+async def sample_health_periodically(components: MonitoredComponents) -> None:
+    """Sample the health of `components`, and the end offsets that bound the age of unconsumed records."""
+    if components.lifecycle.current_phase != "running":
+        return
+    await sample_health(components)
+    if components.lag_history.group_ids():
+        await components.read_lag()  # otherwise records with old timestamps would look like a lag
+
+
+def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> None:
+    stats = components.stats
+    for api, api_stats in stats.requests.items():
+        builder.add("failed_requests", api_stats.failed_count, api)
+        for code in _SERVER_ERRORS:
+            builder.add("server_errors", api_stats.errors.get(code, 0), code.name)
+        if api in ("produce", "fetch"):
+            builder.add("errors", sum(api_stats.errors.values()), api)
+            builder.add("errors.total", api_stats.latency.count, api)
+        if api == "produce":
+            builder.add("produce_timeouts", api_stats.errors.get(ErrorCode.REQUEST_TIMED_OUT, 0))
+            builder.add_slow("slow_produce", api_stats.latency, 1.0)
+    for manager in components.client_quotas.managers:
+        sensors = manager.most_throttled(manager.sensor_count)
+        builder.add("throttle_seconds", sum(sensor.throttled_ms for _, sensor in sensors) / 1000, manager.name)
+    for limit in stats.limits:
+        builder.add(
+            "limit_usage", limit.used / limit.maximum if limit.used > 0.8 * limit.maximum > 0 else 0, limit.name
+        )
+    builder.add("scrape_seconds", stats.scrapes.duration_seconds.total)
+    builder.add("scrape_seconds.total", stats.scrapes.duration_seconds.count)
+    builder.add_slow("slow_loop", components.loop_monitor.lag, 0.1)
+    builder.add_slow("late_deliveries", stats.deliveries.lateness, 1.0)
+    if (coordinators := components.get_coordinators()) is not None:
+        builder.add("waiting_markers", coordinators.transactions.retrying_marker_count)
+
+
+def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> None:
+    for log_dir, space in components.log_dir_monitor.disk_space.items():
+        builder.add("free_ratio", space.usable_bytes / max(space.total_bytes, 1), log_dir.path)
+    for path, histogram in components.fsync_stats.latency_by_dir.items():
+        builder.add_slow("slow_syncs", histogram, 1.0, path)
+    builder.add("writeback_wait_seconds", components.durability.writeback_scheduler.append_pause_seconds)
+    cleaner = components.cleaner
+    builder.add(
+        "cleaner_behind", cleaner.oldest_waiting_seconds > 3600 or cleaner.stats.max_compaction_delay_ms > 600_000
+    )
+
+
+def _add_security(builder: _SampleBuilder, components: MonitoredComponents) -> None:
+    if (security := components.security) is None:
+        return
+    for (listener, _, is_reauthentication), count in security.audit.failed_logins.items():
+        builder.add("failed_logins", 0 if is_reauthentication else count, listener)
+    builder.add("denials", sum(security.audit.denials.values()))
+    for listener, count in security.count_jwks_refresh_failures().items():
+        builder.add("jwks_failures", count, listener)
+
+
+def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> None:
+    if (cluster := components.cluster) is None:
+        return
+    builder.add("live_brokers", len(cluster.membership.current.members))
+    builder.add_slow("slow_commits", cluster.wal.commit_seconds, 0.5)
+    builder.add("wal_full", cluster.wal.capacity.is_full)
+    builder.add("checkpoint_age_seconds", cluster.checkpointer.age_s)
+    builder.add("opening_partitions", 0 if cluster.host is None else cluster.host.count_by_state().get("opening", 0))
+    builder.add("peer_failures", 0 if (client := cluster.peer_offsets.client) is None else client.failure_count)
+    maintenance = cluster.store_maintenance
+    builder.add("unknown_objects", maintenance.collector.unknown_object_count)
+    builder.add("store_failures", cluster.wal.failed_upload_count, "wal")
+    builder.add("store_failures", cluster.compaction_uploader.failure_count, "compaction")
+    builder.add("store_failures", cluster.hydrator.failure_count, "hydration")
+    builder.add("store_failures", maintenance.merger.failure_count, "merge")
+    builder.add("store_failures", maintenance.collector.failure_count, "garbage")
