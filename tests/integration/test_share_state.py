@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 
 from tests.support import batches, cli
 from tests.support.broker import BrokerFactory
@@ -42,7 +43,7 @@ def test_pruned_state_survives_restarts_until_its_topic_is_deleted(broker_factor
 
 
 def test_records_that_reuse_the_offsets_of_lost_ones_are_delivered(broker_factory: BrokerFactory) -> None:
-    broker = broker_factory(PROPERTIES)
+    broker = broker_factory({"share.coordinator.state.topic.num.partitions": "1"})
 
     def lose_records(topic: str, kept_batch_count: int) -> None:
         path = newest_file(partition_dir(broker, topic), ".log")
@@ -58,25 +59,41 @@ def test_records_that_reuse_the_offsets_of_lost_ones_are_delivered(broker_factor
 
     def reset_offset(topic: str, offset: int) -> None:
         topics = [{"topic_name": topic, "partitions": [{"partition_index": 0, "start_offset": offset}]}]
-        with broker.connect() as client:
-            response = client.request("alter_share_group_offsets", 0, group_id=topic, topics=topics)
-        assert response.responses[0].partitions[0].error_code == 0
 
+        def alter() -> bool:
+            response = client.request("alter_share_group_offsets", 0, group_id=topic, topics=topics)
+            return not response.error_code and not response.responses[0].partitions[0].error_code
+
+        with broker.connect() as client:
+            eventually(alter)
+
+    consume("rewound", (0, 5))
+    broker.restart()
+    with broker.connect() as client:
+        client.append("rewound", batches.from_values("value", "value"))
+    reset_offset("rewound", 8)  # in leader epoch 1, whereas the other states are from epoch 0
     for topic, acknowledged in {"start": (0, 5), "batches": (1, 5), "reset": (0, 5)}.items():
         consume(topic, acknowledged)
     broker.kill()
     lose_records("start", 1)
     lose_records("batches", 2)
+    lose_records("rewound", 3)
+    state_dir, saved_dir = partition_dir(broker, STATE_TOPIC), broker.directory / "saved"
+    shutil.copytree(state_dir, saved_dir)
     broker.start()
     with broker.connect() as client:
-        for topic in ("start", "batches", "reset"):
+        for topic in ("start", "batches", "reset", "rewound"):
             client.append(topic, batches.from_values(*"abcdef"))
+    broker.kill()  # a second power failure keeps the new records, and loses the repairs of the state
+    shutil.rmtree(state_dir)
+    saved_dir.rename(state_dir)
+    broker.start()
     with ShareSessionClient(broker, "reset", "reset") as consumer:
         assert consumer.fetch().acquired == [(6, 11, 1)]
         assert consumer.acknowledge(share_session_epoch=-1) == 0
     reset_offset("reset", 10)  # beyond the end of leader epoch 0, but not lost
     broker.restart()
-    expected = {"start": [*range(2, 8)], "batches": [0, *range(4, 10)], "reset": [10, 11]}
+    expected = {"start": [*range(2, 8)], "batches": [0, *range(4, 10)], "reset": [10, 11], "rewound": [*range(6, 12)]}
     for topic, offsets in expected.items():
         with ShareSessionClient(broker, topic, topic) as consumer:
             consumer.fetch()

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.errors import CoordinatorError, NotCoordinator
 from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner, noop_command
+from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.share.persister import ShareStateError
-from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import SHARE_GROUP_STATE
 from odradek.broker.partition.errors import PartitionError
@@ -98,7 +98,6 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         self._image = image
         self._limit = limit
         self._find_partition = find_partition
-        self._recovered: set[int] = set()
         self._pruning: set[int] = set()
         self._snapshot_timer = self._timers.create_timer(self._snapshot_cold_partitions)
         self._prune_timer = self._timers.create_timer(self._prune_all)
@@ -121,10 +120,16 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         try:
             partition = self._resolve_partition(key.coordinator_key, NotCoordinator)
             shard = self._runtime.get_shard(partition)
+            # The group coordinator does not initialize twice, and applying `latest` twice would skip records.
+            needs_flush = (
+                not shard.has_start_offset(key) and request.start_offset != UNINITIALIZED
+                if is_write
+                else api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE
+            )
             state: ShareState = await self._runtime.execute(
                 partition, methodcaller(OPERATIONS[api_key], key, request), is_batchable=is_write
             )
-            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE:  # the group coordinator will not initialize it again
+            if needs_flush:
                 await self._log.flush(partition)
         except (PartitionError, StorageError):
             raise ShareStateError(ErrorCode.COORDINATOR_NOT_AVAILABLE) from None
@@ -157,33 +162,20 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
     def _new_shard(self, partition: int) -> ShareCoordinatorShard:
         from odradek.broker.coordinator.share.shard import ShareCoordinatorShard
 
-        return ShareCoordinatorShard(partition_exists=self.partition_exists, now_ms=self._now_ms, limit=self._limit)
+        return ShareCoordinatorShard(
+            partition_exists=self.partition_exists, find_log=self._find_log, now_ms=self._now_ms, limit=self._limit
+        )
 
     def _on_shard_loaded(self, partition: int, shard: ShareCoordinatorShard) -> None:
-        if self._find_partition is not None and partition not in self._recovered:
-            self._recovered.add(partition)
-            self._runtime.submit(partition, lambda loaded: self._recover(partition, loaded))
+        if self._find_partition is not None:
+            self._runtime.submit(partition, methodcaller("truncate_to_logs"))
         # The metadata that made this broker the leader is later than any that an earlier coordinator acted on.
         self._runtime.submit(partition, methodcaller("delete_missing_partitions"))
-
-    def _recover(self, partition: int, shard: ShareCoordinatorShard) -> CoordinatorResult[None]:
-        result = shard.truncate_to_logs(self._find_log)
-        if result.records:
-            self._tasks.spawn("share-recovery", self._flush_queued(partition))
-        return result
 
     def _find_log(self, key: SharePartitionKey) -> PartitionLog | None:
         topic = self._image().topics_by_id.get(key.topic_id)
         hosted = self._find_partition((topic.name, key.partition)) if topic and self._find_partition else None
         return hosted.log if hosted is not None and hosted.is_leader else None
-
-    async def _flush_queued(self, partition: int) -> None:
-        """Flush the records of all operations so far, so that another power failure cannot undo them."""
-        try:
-            await self._runtime.execute(partition, noop_command)
-            await self._log.flush(partition)
-        except (CoordinatorError, PartitionError, StorageError) as error:
-            logger.warning("share state flush failed partition=%d reason=%r", partition, error)
 
     def _start_periodic_tasks(self) -> None:
         self._snapshot_timer.start(self._config.cold_snapshot_interval_ms)

@@ -5,6 +5,10 @@ compacted: everything before the oldest snapshot that is still in use is redunda
 
 A write always produces an update record, which does not depend on other uncommitted writes and can therefore share a
 batch with them. Snapshots are separate operations. Mirrors Kafka's ShareCoordinatorShard.
+
+On a single node a power failure can remove records that a state describes, and new records then get their offsets.
+Every startup begins a new leader epoch, so a state is valid up to the offset at which its own leader epoch ends in the
+log. The record that gives it a later epoch also truncates it there, so further crashes cannot hide the loss.
 """
 
 from __future__ import annotations
@@ -40,6 +44,9 @@ MAX_UNCHECKED_BATCHES = 1_000
 ENTRY_BYTES = 700
 BATCH_BYTES = 150
 
+_KNOWN_EPOCH_ZERO = -1
+"""Leader epoch 0 in a snapshot, because Kafka stores 0 after an initialization in any epoch. It reads -1 as none."""
+
 _EMPTY = ShareState()
 
 
@@ -59,6 +66,7 @@ class _Entry:
         update_key: The serialized key of its update records.
         snapshot_offset: Offset of the first record that the state depends on.
         update_count: Update records since that snapshot.
+        is_epoch_known: Whether the snapshot has a real leader epoch. Otherwise a 0 in `state` can mean any.
         min_leader_epoch: Fences earlier leaders. Unlike the epoch in `state`, it survives an initialization.
         min_start_offset: The highest start offset in any write since the snapshot, even an uncommitted one.
     """
@@ -70,6 +78,7 @@ class _Entry:
     create_timestamp_ms: int = 0
     write_timestamp_ms: int = 0
     update_count: int = 0
+    is_epoch_known: bool = False
     min_leader_epoch: int = UNINITIALIZED
     min_start_offset: int = UNINITIALIZED
 
@@ -82,6 +91,7 @@ class ShareCoordinatorShard:
 
     Args:
         partition_exists: Returns whether a share-partition's topic partition exists.
+        find_log: Returns the log of a share-partition, or None if it is offline or cannot lose committed records.
         now_ms: Returns epoch milliseconds.
         limit: The memory limit that the state counts towards.
 
@@ -91,8 +101,14 @@ class ShareCoordinatorShard:
     """
 
     def __init__(
-        self, *, partition_exists: Callable[[SharePartitionKey], bool], now_ms: Callable[[], int], limit: ResourceLimit
+        self,
+        *,
+        partition_exists: Callable[[SharePartitionKey], bool],
+        find_log: Callable[[SharePartitionKey], PartitionLog | None],
+        now_ms: Callable[[], int],
+        limit: ResourceLimit,
     ) -> None:
+        self._find_log = find_log
         self._partition_exists = partition_exists
         self._now_ms = now_ms
         self._limit = limit
@@ -114,8 +130,9 @@ class ShareCoordinatorShard:
         if entry is None:
             self._acquire(ENTRY_BYTES + 2 * getsizeof(key.group_id))
         count = UNINITIALIZED if request.start_offset == UNINITIALIZED else 0
-        state = ShareState(request.state_epoch, 0, request.start_offset, count)
-        return CoordinatorResult(_EMPTY, [self._snapshot_record(key, state)])
+        log = self._find_log(key)
+        state = ShareState(request.state_epoch, 0 if log is None else log.latest_epoch, request.start_offset, count)
+        return CoordinatorResult(_EMPTY, [self._snapshot_record(key, state, is_epoch_known=log is not None)])
 
     def read(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Return the state, after storing the request's leader epoch if it is new."""
@@ -123,6 +140,9 @@ class ShareCoordinatorShard:
         self._check_partition(key)
         if request.leader_epoch in (UNINITIALIZED, entry.state.leader_epoch):
             return CoordinatorResult(entry.state)
+        if (truncated := self._truncate_to_log(key, entry)) is not None:
+            state = truncated._replace(leader_epoch=request.leader_epoch)
+            return CoordinatorResult(state, [self._snapshot_record(key, state)])
         state = entry.state._replace(leader_epoch=request.leader_epoch)
         return CoordinatorResult(state, [_update_record(key, entry, state._replace(batches=()))])
 
@@ -214,31 +234,34 @@ class ShareCoordinatorShard:
         """Delete the state of deleted topics."""
         return bulk_result(None, (_tombstone(key) for key in list(self._entries) if not self._partition_exists(key)))
 
-    def truncate_to_logs(self, find_log: Callable[[SharePartitionKey], PartitionLog | None]) -> CoordinatorResult[None]:
-        """Discard the state of records that a power failure has removed, because new records get their offsets.
+    def truncate_to_logs(self) -> CoordinatorResult[None]:
+        """Discard the state of lost records without waiting for a leader's `read`, so that the lag is correct."""
+        records = (
+            self._snapshot_record(key, state)
+            for key, entry in list(self._entries.items())
+            if (state := self._truncate_to_log(key, entry)) is not None
+        )
+        return bulk_result(None, records)
 
-        Must be the first operation after startup, which has begun a new leader epoch in each log. Producers may have
-        appended since then, so a state is compared with the end of its own leader epoch instead of the log end.
+    def _truncate_to_log(self, key: SharePartitionKey, entry: _Entry) -> ShareState | None:
+        """Return the state without the offsets beyond the end of its leader epoch, or None if it has none."""
+        log, state = self._find_log(key), entry.state
+        if log is None or state.leader_epoch >= log.latest_epoch:
+            return None
+        epoch = state.leader_epoch if state.leader_epoch or entry.is_epoch_known else log.latest_epoch - 1
+        _, end_offset = log.end_offset_for_epoch(epoch)
+        if not 0 <= end_offset < state.end_offset:
+            return None
+        logger.warning(
+            "truncating share state that is ahead of its log group=%s partition=%s from=%d to=%d",
+            key.group_id, log.tp, state.end_offset, end_offset,
+        )  # fmt: skip
+        return state.truncate_to(end_offset)
 
-        Args:
-            find_log: Returns the log of a share-partition's topic partition, or None if it is offline.
-        """
-
-        def build_records() -> Iterator[CoordinatorRecord]:
-            for key, entry in list(self._entries.items()):
-                if (log := find_log(key)) is None:
-                    continue
-                state = entry.state
-                # An initialization stores the leader epoch 0, although its start offset may be from any epoch.
-                _, end_offset = log.end_offset_for_epoch(state.leader_epoch or log.latest_epoch - 1)
-                if 0 <= end_offset < state.end_offset:
-                    logger.warning(
-                        "truncating share state that is ahead of its log group=%s partition=%s from=%d to=%d",
-                        key.group_id, log.tp, state.end_offset, end_offset,
-                    )  # fmt: skip
-                    yield self._snapshot_record(key, state.truncate_to(end_offset))
-
-        return bulk_result(None, build_records())
+    def has_start_offset(self, key: SharePartitionKey) -> bool:
+        """Return whether `share.auto.offset.reset` has been applied to a share-partition, or is not needed."""
+        entry = self._entries.get(key)
+        return entry is not None and entry.state.start_offset != UNINITIALIZED
 
     def first_needed_offset(self) -> int:
         """Return the offset before which all records are redundant."""
@@ -250,14 +273,21 @@ class ShareCoordinatorShard:
             yield self._limit, ENTRY_BYTES + 2 * getsizeof(key.group_id) + BATCH_BYTES * len(entry.state.batches)
 
     def _snapshot_record(
-        self, key: SharePartitionKey, state: ShareState, create_timestamp_ms: int | None = None
+        self,
+        key: SharePartitionKey,
+        state: ShareState,
+        create_timestamp_ms: int | None = None,
+        *,
+        is_epoch_known: bool | None = None,
     ) -> CoordinatorRecord:
         """Build a snapshot. As in Kafka, one that only allows pruning keeps the create timestamp of its predecessor."""
         entry, now_ms = self._entries.get(key), self._now_ms()
+        if is_epoch_known is None:
+            is_epoch_known = self._entries[key].is_epoch_known
         value = stored.ShareSnapshotValue(
             snapshot_epoch=0 if entry is None else (entry.snapshot_epoch + 1) % (1 << 31),
             state_epoch=state.state_epoch,
-            leader_epoch=state.leader_epoch,
+            leader_epoch=state.leader_epoch or (_KNOWN_EPOCH_ZERO if is_epoch_known else 0),
             start_offset=state.start_offset,
             delivery_complete_count=state.delivery_complete_count,
             create_timestamp=now_ms if create_timestamp_ms is None else create_timestamp_ms,
@@ -291,6 +321,7 @@ class ShareCoordinatorShard:
             entry.state, entry.snapshot_offset, entry.snapshot_epoch = state, offset, snapshot.snapshot_epoch
             entry.create_timestamp_ms, entry.write_timestamp_ms = snapshot.create_timestamp, snapshot.write_timestamp
             entry.update_count, entry.min_start_offset = 0, UNINITIALIZED
+            entry.is_epoch_known = snapshot.leader_epoch != 0
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Do nothing, because share state is not transactional."""
@@ -345,7 +376,7 @@ def _parse(record: CoordinatorRecord) -> _Change | None:
     ]
     state = ShareState(
         value.state_epoch if is_snapshot else 0,
-        value.leader_epoch,
+        0 if is_snapshot and value.leader_epoch == _KNOWN_EPOCH_ZERO else value.leader_epoch,
         value.start_offset,
         value.delivery_complete_count,
         [StateBatch(b.first_offset, b.last_offset, b.delivery_state, b.delivery_count) for b in value.state_batches],
