@@ -5,17 +5,19 @@ WriteShareGroupState and ReadShareGroupStateSummary adds the delivery complete c
 
 Each partition succeeds or fails independently. Results are in the order of the request, which may repeat a partition.
 As in Kafka, a request without a group id or with an empty partition list gets an empty response.
+A large write is applied in parts, so one that fails may have taken effect partly.
 """
 
 from __future__ import annotations
 
+import asyncio
 from itertools import islice
 from typing import Any
 
 from odradek.broker.coordinator.share.coordinator import OPERATIONS, ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
-from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.slicing import collect, gather_sliced
 from odradek.broker.security.acl import CLUSTER_ACTION
@@ -25,6 +27,25 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES
 
 Outcome = ShareState | tuple[ErrorCode, str]
+
+
+WRITE_OVERHEAD_BATCHES = 10
+"""The cost of a write without batches, in batches."""
+
+
+class _WritePacer:
+    """Limits the batches that a request submits per event loop iteration, because a shard writes its queue at once."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._batch_count = 0
+
+    async def wait(self, batch_count: int) -> None:
+        async with self._lock:
+            if self._batch_count >= MAX_WRITE_BATCHES:
+                self._batch_count = 0
+                await asyncio.sleep(0)
+            self._batch_count += batch_count + WRITE_OVERHEAD_BATCHES
 
 
 class ShareStateApi:
@@ -54,13 +75,20 @@ class ShareStateApi:
         ):
             return RESPONSES[api_key]()
 
+        pacer = _WritePacer()
+
         async def execute(topic_id: bytes, row: Any) -> tuple[int, Outcome]:
             if not is_authorized:
                 code = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
                 return row.partition, (code, code.text)
             key = SharePartitionKey(request.group_id, topic_id, row.partition)
             try:
-                return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))
+                if api_key is not ApiKey.WRITE_SHARE_GROUP_STATE:
+                    return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))
+                for first in range(0, max(1, len(row.state_batches)), MAX_WRITE_BATCHES):
+                    await pacer.wait(len(row.state_batches) - first)
+                    await self._coordinator.execute(api_key, key, parse_row(row, first, first + MAX_WRITE_BATCHES))
+                return row.partition, ShareState()
             except ShareStateError as error:
                 return row.partition, (error.error_code, error.message)
 

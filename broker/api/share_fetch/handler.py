@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from odradek.broker.api.errors import lookup_error_code, to_error_code
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi
-from odradek.broker.api.share_fetch.in_flight import RENEW, ShareError, validate_acknowledgements
+from odradek.broker.api.share_fetch.in_flight import MAX_STEP_RANGES, ShareError, validate_acknowledgements
 from odradek.broker.api.share_fetch.partition import SharePartition, ShareServices
 from odradek.broker.api.share_fetch.reader import ShareLogReader, ShareRead
 from odradek.broker.api.share_fetch.sessions import (
@@ -257,7 +257,9 @@ class ShareFetchApi:
         writes, time_slice = [], TimeSlice()
         for key, batches in acknowledgements.items():
             try:
-                outcome = self._acknowledge_partition(session, key, batches, request.is_renew_ack, context)
+                outcome = await self._acknowledge_partition(
+                    session, key, batches, request.is_renew_ack, context, time_slice
+                )
             except (ShareError, PartitionError) as failure:
                 outcome = failure.with_traceback(None)
             if isinstance(outcome, asyncio.Future):
@@ -273,16 +275,21 @@ class ShareFetchApi:
         context.continues_after_disconnect = False
         return outcomes
 
-    def _acknowledge_partition(
+    async def _acknowledge_partition(
         self,
         session: ShareSession,
         key: TopicIdPartition,
         batches: list[AcknowledgementBatch],
         is_renew_ack: bool,
         context: RequestContext,
+        time_slice: TimeSlice,
     ) -> asyncio.Future[Exception | None] | Exception | None:
+        only_renews = is_renew_ack
         if key[0] in self.fetch.image().topics_by_id:  # Kafka reports an unknown topic id first
-            validate_acknowledgements(batches, is_renew_ack)
+            for is_renewal in validate_acknowledgements(batches, is_renew_ack):
+                only_renews &= is_renewal
+                if time_slice.step():
+                    await asyncio.sleep(0)
         topic = self.resolve_topic(key, context)
         if not batches:
             return None
@@ -293,13 +300,15 @@ class ShareFetchApi:
         if is_renew_ack:
             self.fetch.partitions.ensure_lease()  # a renewal writes nothing, so a new leader would not fence it
             share_partition.start_lock()
-        records = share_partition.records
-        records.acknowledge(session.member_id, batches, share_partition.config, self._scheduler.now_ms())
-        if is_renew_ack and all(set(batch.acknowledge_types) == {RENEW} for batch in batches):
-            return None
-        share_partition.save()
-        share_partition.notify()
-        return share_partition.when_saved()
+        records, now_ms = share_partition.records, self._scheduler.now_ms()
+        try:
+            for _ in records.acknowledge(session.member_id, batches, share_partition.config, now_ms):
+                if time_slice.step():
+                    await asyncio.sleep(0)
+        finally:  # even a rejected acknowledgement releases the records of a session that has ended meanwhile
+            share_partition.save()
+            share_partition.notify()
+        return share_partition.failure if only_renews else share_partition.when_saved()
 
 
 class DelayedShareFetchError(DelayedOperation):
@@ -458,9 +467,14 @@ class DelayedShareFetch(DelayedOperation):
     def _read_partitions(self, reads: dict[TopicIdPartition, ShareRead], may_wait: bool, is_queued: bool) -> None:
         api, request = self._api, self._request
         max_records, max_bytes, failed = min(request.max_records, MAX_FETCH_RECORDS), self._max_bytes, []
-        load_count = 0
+        load_count = range_count = 0
         for key, share_partition in self._partitions.items():
             if len(reads) + load_count >= MAX_FETCH_READS:  # the end of a load wakes the fetch
+                break
+            if (
+                range_count >= MAX_STEP_RANGES
+                and sum(read.available_bytes for read in reads.values()) >= self.min_bytes
+            ):
                 break
             was_loading = share_partition.is_loading_pages
             try:
@@ -487,6 +501,7 @@ class DelayedShareFetch(DelayedOperation):
             load_count += share_partition.is_loading_pages and not was_loading
             if read is not None:
                 reads[key] = read
+                range_count += max(len(read.spans), len(read.batches))
                 max_records -= read.record_count
                 max_bytes -= len(read.region)
         for key in failed:

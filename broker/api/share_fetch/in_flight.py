@@ -10,7 +10,7 @@ See KIP-932, KIP-1206, KIP-1222, and Kafka's SharePartition and InFlightBatch.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -34,6 +34,8 @@ RENEW: Final = 4
 
 MAX_EXCESS_LOCKS: Final = 20_000
 """How far a record batch may extend the in-flight offsets beyond share.partition.max.record.locks."""
+MAX_STEP_RANGES: Final = 1_000
+"""The most ranges that one fetch selects, or that one step of an acknowledgement changes."""
 
 _end: Final = attrgetter("end")
 
@@ -89,6 +91,7 @@ class InFlightRecords:
         self._stats = stats
         self._ranges: list[_Range] = []  # sorted, without gaps
         self._available_from = start_offset  # no earlier offset is available
+        self._acknowledging: dict[str, bool] = {}  # members in `acknowledge`, and whether their session has ended
         for first, last, state, delivery_count in batches:
             if last >= self.end_offset:
                 self._extend(first)
@@ -154,7 +157,7 @@ class InFlightRecords:
             else:
                 spans.append(Span(entry.first, entry.end if entry.delivery_count else end, entry.end))
             max_records -= spans[-1].end - entry.first
-            if max_records <= 0:
+            if max_records <= 0 or len(spans) == MAX_STEP_RANGES:
                 return spans
         window_end = self.start_offset + config.partition_max_record_locks
         if throttled_batch is None and self.end_offset < window_end:
@@ -197,8 +200,11 @@ class InFlightRecords:
 
     def acknowledge(
         self, member_id: str, batches: Sequence[AcknowledgementBatch], config: PerShareGroupConfig, now_ms: float
-    ) -> None:
+    ) -> Iterator[None]:
         """Apply all of a member's acknowledgements, or none. Offsets below the start offset are ignored.
+
+        The caller must exhaust the iterator, and may call other methods between its steps. The member keeps its locks
+        until the end.
 
         Args:
             member_id: The member that sent them.
@@ -209,8 +215,34 @@ class InFlightRecords:
         Raises:
             ShareError: The member does not hold the lock of every offset, or may not renew locks.
         """
-        runs: list[tuple[int, int, int]] = []  # (first, end, acknowledge type)
+        if member_id in self._acknowledging:
+            raise ShareError(ErrorCode.INVALID_RECORD_STATE, "The member's previous acknowledgement is in progress.")
+        self._acknowledging[member_id] = False
+        try:
+            for first, end, acknowledge_type in (yield from self._plan_runs(member_id, batches, config)):
+                self._stats.acknowledged_records[acknowledge_type] += end - first
+                while entries := self._isolate(max(first, self.start_offset), end)[:MAX_STEP_RANGES]:
+                    for entry in entries:
+                        if acknowledge_type == RENEW:
+                            entry.lock_deadline_ms = now_ms + config.record_lock_duration_ms
+                        elif acknowledge_type == RELEASE:
+                            self._release(entry, config)
+                        else:
+                            self._transition(entry, ACKNOWLEDGED if acknowledge_type == ACCEPT else ARCHIVED)
+                    first = entries[-1].end
+                    self._advance_start()
+                    yield
+        finally:
+            if self._acknowledging.pop(member_id):
+                self.release_member(member_id, config)
+
+    def _plan_runs(
+        self, member_id: str, batches: Sequence[AcknowledgementBatch], config: PerShareGroupConfig
+    ) -> Generator[None, None, list[tuple[int, int, int]]]:
+        """Check acknowledgements in steps, and return the (first, end, acknowledge type) of each run of one type."""
+        runs: list[tuple[int, int, int]] = []
         for batch in batches:
+            yield
             first, end, types = (
                 max(batch.first_offset, self.start_offset),
                 batch.last_offset + 1,
@@ -230,19 +262,14 @@ class InFlightRecords:
                 end = first + len(list(run))
                 runs.append((first, end, acknowledge_type))
                 first = end
-        for first, end, acknowledge_type in runs:
-            self._stats.acknowledged_records[acknowledge_type] += end - first
-            for entry in self._isolate(first, end):
-                if acknowledge_type == RENEW:
-                    entry.lock_deadline_ms = now_ms + config.record_lock_duration_ms
-                elif acknowledge_type == RELEASE:
-                    self._release(entry, config)
-                else:
-                    self._transition(entry, ACKNOWLEDGED if acknowledge_type == ACCEPT else ARCHIVED)
-        self._advance_start()
+                yield
+        return runs
 
     def release_member(self, member_id: str, config: PerShareGroupConfig) -> None:
-        """Release the records of a member whose share session has ended."""
+        """Release the records of a member whose share session has ended, after any acknowledgement in progress."""
+        if member_id in self._acknowledging:
+            self._acknowledging[member_id] = True
+            return
         for entry in self._ranges:
             if entry.member_id == member_id:
                 self._release(entry, config)
@@ -251,7 +278,11 @@ class InFlightRecords:
     def expire_locks(self, now_ms: float, config: PerShareGroupConfig) -> float | None:
         """Release the records whose lock has expired. Return the earliest remaining deadline, if there is one."""
         for entry in self._ranges:
-            if entry.state == ACQUIRED and entry.lock_deadline_ms <= now_ms:
+            if (
+                entry.state == ACQUIRED
+                and entry.lock_deadline_ms <= now_ms
+                and entry.member_id not in self._acknowledging
+            ):
                 self._stats.expired_locks += entry.end - entry.first
                 self._release(entry, config)
         self._advance_start()
@@ -325,8 +356,8 @@ class InFlightRecords:
         return index + 1
 
 
-def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_ack: bool) -> None:
-    """Raise ShareError unless the batches are well-formed and in offset order.
+def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_ack: bool) -> Iterator[bool]:
+    """Yield whether each batch only renews locks, or raise ShareError if it is malformed or out of offset order.
 
     Args:
         batches: One partition's acknowledgements.
@@ -340,3 +371,4 @@ def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_
         if min(types) < GAP or max(types) > max_type:
             raise ShareError(ErrorCode.INVALID_REQUEST, "An acknowledgement batch has an invalid acknowledge type.")
         previous_last = last
+        yield min(types) == RENEW

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.broker.api.share_fetch.in_flight import InFlightRecords, ShareError
 from odradek.broker.coordinator.share.persister import Persister, ShareStateError
-from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import ShareStats
@@ -28,8 +28,6 @@ from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
 
 RETRY_BACKOFF_S: Final = 0.2
-MAX_WRITE_BATCHES: Final = 1_000
-"""More changes are split into several writes, between which the event loop runs."""
 _INT32_MAX: Final = 0x7FFFFFFF
 
 _COORDINATOR_ERRORS: Final = (

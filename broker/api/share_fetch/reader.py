@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from odradek._platform import is_resident, read_resident
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi, require_remote_reader
-from odradek.broker.api.share_fetch.in_flight import Span
+from odradek.broker.api.share_fetch.in_flight import MAX_STEP_RANGES, Span
 from odradek.broker.api.share_fetch.partition import SharePartition
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.runtime.executors import Executors
@@ -46,6 +46,8 @@ SCAN_WINDOW_BYTES: Final = 32 * 1024
 """After a small batch, this much is read at a time. After a larger one, only the next header is."""
 LOAD_BYTES: Final = 1024 * 1024
 """The amount that is loaded in an executor when a header is not in the page cache."""
+MAX_SKIPPED_GAPS: Final = 4
+"""After this many gaps from compaction, a read has no offsets to acquire, and the fetch continues later."""
 _UNLIMITED_BYTES: Final = 0x7FFFFFFF
 
 _unpack_header: Final = HEADER.unpack_from
@@ -209,6 +211,7 @@ class ShareLogReader:
             pinned_files.hit_count += 1
             return None
         max_offset = partition.visible_end_offset(share_partition.max_offset())
+        gap_count = 0
         while True:
             spans = records.select(max_records, is_record_limit, share_partition.config)
             if not spans or spans[0].first >= max_offset:
@@ -225,9 +228,12 @@ class ShareLogReader:
                 task = self._tasks.spawn("share-read", self._skip_compacted(share_partition, region, batch))
                 task.add_done_callback(lambda _: region.release())  # noqa: B023 - the loop ends here
                 return None
-            read.region.release()
             records.archive(spans[0].first, read.base_offsets[0])
             share_partition.save()
+            gap_count += 1
+            if gap_count == MAX_SKIPPED_GAPS:
+                return read
+            read.region.release()
 
     def _read_batches(
         self, share_partition: SharePartition, first: int, end: int, max_offset: int, max_bytes: int, is_first: bool
@@ -288,7 +294,7 @@ class ShareLogReader:
         window: bytes | bytearray | memoryview = region.data if isinstance(region, MemoryRegion) else b""
         position = window_start = 0
         size = SMALL_BATCH_BYTES
-        while position < region_size and read.end_offset < end_offset:
+        while position < region_size and read.end_offset < end_offset and len(base_offsets) < MAX_STEP_RANGES:
             index = position - window_start
             if index + HEADER_SIZE > len(window) and window_start + len(window) < region_size:
                 assert isinstance(region, FileRegion)

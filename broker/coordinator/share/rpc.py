@@ -7,6 +7,7 @@ from typing import Any
 
 from odradek.broker.coordinator.share.state import ShareState, StateBatch
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.lazy import lazy_starmap
 
 _SCALAR_FIELDS = ("state_epoch", "leader_epoch", "start_offset", "delivery_complete_count")
 
@@ -22,16 +23,22 @@ def fill_row(messages: Any, row: Any, state: ShareState) -> Any:
         if hasattr(row, name):
             setattr(row, name, getattr(state, name))
     if hasattr(row, "state_batches"):
-        row.state_batches = [messages.StateBatch(*batch) for batch in state.batches]
+        row.state_batches = lazy_starmap(messages.StateBatch, state.batches)
     return row
 
 
-def parse_row(row: Any) -> ShareState:
-    """Return the fields of a PartitionData or PartitionResult, with defaults for those that it lacks."""
+def parse_row(row: Any, first_batch: int = 0, end_batch: int | None = None) -> ShareState:
+    """Return the fields of a PartitionData or PartitionResult, with defaults for those that it lacks.
+
+    Args:
+        row: The message.
+        first_batch: The index of the first state batch to include.
+        end_batch: The index after the last one, or None for all.
+    """
     return ShareState(
         **{name: getattr(row, name) for name in _SCALAR_FIELDS if hasattr(row, name)},
         batches=[
             StateBatch(batch.first_offset, batch.last_offset, batch.delivery_state, batch.delivery_count)
-            for batch in getattr(row, "state_batches", ())
+            for batch in getattr(row, "state_batches", ())[first_batch:end_batch]
         ],
     )

@@ -19,6 +19,9 @@ ARCHIVED: Final = 4
 UNINITIALIZED: Final = -1
 """A start offset or a count that is not known yet. In a write, a start offset or an epoch that does not change."""
 
+MAX_WRITE_BATCHES: Final = 500
+"""More batches are split into several writes, between which the event loop runs."""
+
 _MAX_UNFLATTENED_UPDATES: Final = 8
 """Applying many overlapping updates one at a time would take quadratic time."""
 
@@ -112,10 +115,12 @@ def combine_batches(stored: Sequence[StateBatch], updates: Sequence[StateBatch],
     Returns:
         Sorted, disjoint batches. Adjacent ones differ in state or count.
     """
-    batches = list(stored[bisect_left(stored, start_offset, key=_last_offset) :])
+    batches = list(stored)
+    del batches[: bisect_left(batches, start_offset, key=_last_offset)]
     if batches and batches[0].first_offset < start_offset:
         batches[0] = batches[0]._replace(first_offset=start_offset)
-    for first, last, state, count in updates if len(updates) <= _MAX_UNFLATTENED_UPDATES else _flatten(updates):
+    is_small = len(updates) <= _MAX_UNFLATTENED_UPDATES and len(batches) <= MAX_WRITE_BATCHES
+    for first, last, state, count in updates if is_small else _flatten(updates):
         position = max(first, start_offset)  # the first offset of the update that has not been applied
         if position > last:
             continue

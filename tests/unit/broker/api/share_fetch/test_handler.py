@@ -15,10 +15,10 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.share_fetch import reader
 from odradek.broker.api.share_fetch.handler import MAX_FETCH_READS, MAX_FETCH_RECORDS, ShareFetchApi
-from odradek.broker.api.share_fetch.in_flight import ACCEPT, MAX_EXCESS_LOCKS, RELEASE, RENEW
-from odradek.broker.api.share_fetch.partition import MAX_WRITE_BATCHES, RETRY_BACKOFF_S, ShareServices
+from odradek.broker.api.share_fetch.in_flight import ACCEPT, MAX_EXCESS_LOCKS, MAX_STEP_RANGES, RELEASE, RENEW
+from odradek.broker.api.share_fetch.partition import RETRY_BACKOFF_S, ShareServices
 from odradek.broker.api.share_fetch.sessions import MAX_SESSION_PARTITIONS, ShareSessionCache
-from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.metadata.features import SHARE_VERSION
 from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.partition.purgatory import DelayedOperation
@@ -194,6 +194,47 @@ async def test_a_fragmented_acknowledgement_is_stored_in_several_writes(queue: Q
     assert await queue.acknowledge("a", (0, count - 1, *[RELEASE, ACCEPT] * (count // 2))) == 0
     assert [len(update.batches) for _, update in queue.persister.writes] == [MAX_WRITE_BATCHES, 2]
     assert len(queue.persister.states[KEY].batches) == count
+
+
+@pytest.mark.parametrize("step", [3, 12, 20], ids=["validating", "checking", "applying"])
+@pytest.mark.parametrize("event", ["expiry", "close", "repeat"])
+async def test_a_large_acknowledgement_yields_and_is_applied_completely_or_not_at_all(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch, step: int, event: str
+) -> None:
+    queue.append(21)
+    await queue.fetch("a")
+    await queue.fetch("b")
+    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+    rows = [(offset, offset, RELEASE if offset % 2 else ACCEPT) for offset in range(20)]
+    acknowledge = asyncio.ensure_future(queue.acknowledge("a", *rows))
+    for _ in range(step):
+        await asyncio.sleep(0)
+    assert not acknowledge.done()
+    if event == "expiry":
+        advance_loop_time(60)
+    elif event == "close":
+        await queue.acknowledge("a", share_session_epoch=-1)
+    else:
+        await queue.acknowledge("a", (18, 18, RELEASE))
+    error_code = await acknowledge
+    assert (error_code == 0) == (step > 3)
+    assert queue.stats.acknowledged_records[ACCEPT] == (0 if error_code else 10)
+    await settle(0.01)
+    if event != "repeat":
+        released = {offset for first, last, _ in (await queue.fetch("b"))[0] for offset in range(first, last + 1)}
+        assert released == (set(range(21)) if error_code else {*range(1, 20, 2), 20})
+
+
+async def test_a_fetch_acquires_a_limited_number_of_ranges_and_batches(queue: Queue) -> None:
+    count = 2 * MAX_STEP_RANGES + 2
+    queue.append(count)
+    await queue.fetch("a")
+    await queue.acknowledge("a", (0, count - 1, *[RELEASE, ACCEPT] * (count // 2)))
+    for _ in range(MAX_STEP_RANGES + 1):
+        queue.append(1, partition=1)
+    for partition in (1, 0):
+        acquired = await queue.fetch("b", partitions=(0, 1), max_records=1 << 20, batch_size=1)
+        assert {index: len(ranges) for index, ranges in acquired.items()} == {1 - partition: MAX_STEP_RANGES}
 
 
 async def test_a_failed_write_is_repeated_and_keeps_the_locks(queue: Queue) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from odradek.broker.coordinator.share.shard import MAX_STATE_BATCHES
 from odradek.broker.coordinator.share.state import (
     ACKNOWLEDGED,
     AVAILABLE,
+    MAX_WRITE_BATCHES,
     SharePartitionKey,
     ShareState,
     StateBatch,
@@ -32,6 +34,7 @@ from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages import write_share_group_state
 from odradek.storage.limits import ResourceLimit
 from tests.support.sim.groups import (
     LISTENER,
@@ -50,12 +53,22 @@ CONFIG = ShareCoordinatorConfig(updates_per_snapshot=5, cold_snapshot_interval_m
 
 
 class Rig:
-    """A coordinator with one shard. Its topic is created on first use unless a log is given."""
+    """A coordinator with one shard. Its topic is created on first use unless a log is given.
 
-    def __init__(self, log: MemoryLog | None = None, image: MetadataImage | None = None) -> None:
+    `epoch_starts` has the start offset of each leader epoch in the logs of TOPIC. Without it, they cannot lose records.
+    """
+
+    def __init__(
+        self, log: MemoryLog | None = None, image: MetadataImage | None = None, epoch_starts: list[int] | None = None
+    ) -> None:
         self.log, self.time, self.tasks = log or MemoryLog(), SimTime(), TaskOwner("test")
         self.image = image or MetadataImage("c", topics_by_id={TOPIC.topic_id: TOPIC})
         self.limit = ResourceLimit()
+        starts = epoch_starts or []
+        data_log = SimpleNamespace(
+            tp="t", latest_epoch=len(starts) - 1, end_offset_for_epoch=lambda e: (e, starts[e + 1])
+        )
+        hosted: Any = SimpleNamespace(is_leader=True, log=data_log)
         self.coordinator = ShareCoordinator(
             node_id=NODE_ID,
             log=self.log,
@@ -67,6 +80,7 @@ class Rig:
             to_error_code=error_code_of,
             image=lambda: self.image,
             limit=self.limit,
+            find_partition=(lambda _: hosted) if starts else None,
         )
         self.persister = DefaultStatePersister(
             node_id=NODE_ID, coordinator=self.coordinator, call_peer=None, tasks=self.tasks, retry_timeout_s=0
@@ -170,6 +184,61 @@ async def test_initialization_can_lower_the_start_offset(rig: Rig) -> None:
     await rig.persister.initialize({KEY: 1}, state_epoch=3)
     await rig.persister.write(KEY, ShareState(3, 0, 2, 0))
     assert await rig.reload() == ShareState(3, 0, 2, 0, [])
+
+
+@pytest.mark.parametrize("epoch", [0, 1])
+@pytest.mark.parametrize("is_reset", [False, True])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_lost_records_are_noticed_after_any_number_of_lost_repairs(
+    epoch: int, is_reset: bool, has_snapshot: bool
+) -> None:
+    starts = [0, 1][: epoch + 1]
+    rig = Rig(MemoryLog(), epoch_starts=starts)
+    await rig.persister.initialize({KEY: 6 if is_reset else 0}, state_epoch=2)
+    if not is_reset:
+        await rig.persister.write(KEY, ShareState(2, epoch, 6, 0))
+    if has_snapshot:
+        await rig.time.advance(1500)
+    rig.log.failure = StorageDown()
+    for start_offset in (2, 8, 9):  # offsets 2 to 5 were lost, and used again
+        starts = [*starts, start_offset]
+        rig = Rig(rig.log, epoch_starts=starts)
+        await settle()
+    rig.log.failure = None
+    assert (await rig.persister.read(KEY, leader_epoch=len(starts) - 1)).start_offset == 2
+    assert (await rig.reload()).start_offset == 2
+
+
+async def test_state_that_kafka_has_reset_is_not_attributed_to_epoch_zero(rig: Rig) -> None:
+    await rig.persister.initialize({KEY: 6}, state_epoch=2)  # without a log, this stores 0 like Kafka
+    await rig.accept(7, start_offset=7)
+    for starts in ([0, 2, 8], [0, 2, 8, 9]):
+        rig = Rig(rig.log, epoch_starts=starts)
+        await settle()
+        await rig.time.advance(1500)
+    assert (await rig.reload()).start_offset == 7
+
+
+async def test_the_first_start_offset_is_flushed(rig: Rig) -> None:
+    for start_offset in (5, 6):
+        await rig.persister.write(OTHER_KEY, ShareState(2, 0, start_offset, 0))
+    assert rig.log.flushed_batch_counts == {0: rig.log.batch_count() - 1}
+
+
+@pytest.mark.parametrize("row_count", [1, 20])
+async def test_a_large_write_request_is_applied_in_steps(rig: Rig, row_count: int) -> None:
+    messages, total = write_share_group_state, 6 * MAX_WRITE_BATCHES
+    batches = [messages.StateBatch(2 * index, 2 * index, ACKNOWLEDGED, 1) for index in range(total)]
+    size = total // row_count
+    rows = [messages.PartitionData(state_epoch=2, state_batches=batches[i : i + size]) for i in range(0, total, size)]
+    request = messages.WriteShareGroupStateRequest(KEY.group_id, [messages.TopicData(KEY.topic_id, rows)])
+    write = asyncio.ensure_future(ShareStateApi(rig.coordinator).handle(request, RequestContext(1, LISTENER, "")))
+    [shard], count = rig.coordinator.shards(), 0
+    while not write.done():
+        await asyncio.sleep(0)
+        previous, count = count, len(shard.read(KEY, ShareState()).response.batches)
+        assert count - previous <= 2 * MAX_WRITE_BATCHES
+    assert count == total
 
 
 async def test_a_failed_write_changes_nothing(rig: Rig) -> None:
