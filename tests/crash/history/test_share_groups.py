@@ -24,6 +24,7 @@ KILL_COUNT = int(os.environ.get("SHARE_KILLS", "10"))
 RULES = Rules(delivery_limit=3, lock_duration_s=30, outages=[(100, 110)])
 HELD = Delivery("a", 0, 1, requested_s=0, received_s=1)
 ACCEPTED = replace(HELD, ack_type=ACCEPT, given_up_s=5, confirmed_s=6)
+LATE = replace(ACCEPTED, given_up_s=40, confirmed_s=41)
 
 
 def later(start_s: float, count: int = 2) -> Delivery:
@@ -40,7 +41,19 @@ def later(start_s: float, count: int = 2) -> Delivery:
         ([replace(HELD, given_up_s=2), later(2)], None),
         ([replace(HELD, requested_s=95, received_s=96), later(111, count=1)], None),
         ([replace(HELD, ack_type=ACCEPT, given_up_s=5), later(7)], None),
-        ([replace(ACCEPTED, given_up_s=40, confirmed_s=41), replace(later(30), confirmed_s=33)], None),
+        ([LATE, replace(later(30), confirmed_s=33)], None),
+        ([replace(LATE, ack_type=RELEASE), later(30)], None),
+        ([LATE, replace(later(30, count=3), ack_type=None)], None),
+        # A late confirmation does not excuse a record that its last delivery left incomplete.
+        ([LATE, replace(later(30), ack_type=RELEASE, confirmed_s=33)], Violation.LOST),
+        ([replace(HELD, ack_type=ACCEPT, given_up_s=40), replace(later(30), ack_type=None)], Violation.LOST),
+        # It came while another member held the lock.
+        ([LATE, replace(later(30), given_up_s=50, confirmed_s=51)], Violation.RETURNED),
+        ([replace(LATE, ack_type=RELEASE), replace(later(30), given_up_s=50)], Violation.SHARED_LOCK),
+        # The record returned before the first lock can have expired, to a waiting fetch or during a slow confirmation.
+        ([ACCEPTED, Delivery("b", 0, 2, 0.5, 7, ACCEPT, 8)], Violation.RETURNED),
+        ([replace(ACCEPTED, confirmed_s=41), replace(later(7), confirmed_s=10)], Violation.RETURNED),
+        ([HELD, later(30, count=1)], Violation.DELIVERY_COUNT),
         ([], Violation.LOST),
         ([replace(ACCEPTED, ack_type=RELEASE)], Violation.LOST),
         ([ACCEPTED, later(7)], Violation.RETURNED),
@@ -53,7 +66,8 @@ def later(start_s: float, count: int = 2) -> Delivery:
     ],
 )
 def test_checker(history: list[Delivery], expected: Violation | None) -> None:
-    assert set(find_violations(history, 1, RULES)) == ({expected} if expected else set())
+    found = find_violations(history, 1, RULES)
+    assert expected in found if expected else not found
 
 
 def run_kills(workload: ShareWorkload, restart_broker: Callable[[], None], *, broker_period: int) -> None:

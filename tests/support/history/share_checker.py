@@ -1,7 +1,10 @@
 """Checks the history of a share group on one partition. Times are monotonic seconds on the clients' machine.
 
-As in Kafka, the broker confirms any acknowledgement below the start offset, even after its lock expired. A confirmation
-therefore proves that the record is complete, but only one within the lock duration proves that it took effect.
+As in Kafka, the broker confirms any acknowledgement below the start offset, even after its lock expired, so two members
+can both get a confirmation. The checker allows that only if the history explains it: the first lock can have expired
+before the record was acquired again, and a last delivery can have completed the record before the late confirmation.
+
+It assumes that a partition does not move to another broker and back between an acquisition and its confirmation.
 """
 
 from __future__ import annotations
@@ -20,10 +23,10 @@ ACCEPT, RELEASE, REJECT = 1, 2, 3
 class Violation(Enum):
     """A broken guarantee."""
 
-    LOST = "a record was neither accepted nor rejected, and did not reach its delivery limit"
+    LOST = "a record's last delivery was neither accepted nor rejected, and did not reach the limit"
     RETURNED = "a record was delivered after a confirmed accept or reject"
-    SHARED_LOCK = "two members held a valid lock on a record"
-    DELIVERY_COUNT = "a delivery count exceeded the limit, or did not grow after a confirmed release"
+    SHARED_LOCK = "two members held a valid lock on a record, or one acknowledged under the lock of another"
+    DELIVERY_COUNT = "a delivery count exceeded the limit, or did not grow although it was stored or no broker failed"
 
 
 @dataclass
@@ -69,26 +72,62 @@ def find_violations(deliveries: Iterable[Delivery], end_offset: int, rules: Rule
 
 
 def _check_record(deliveries: list[Delivery], rules: Rules) -> Iterator[Violation]:
-    if not any(row.ack_type in (ACCEPT, REJECT) or row.count >= rules.delivery_limit for row in deliveries):
+    last = [row for row in deliveries if not any(_is_later(other, row, rules) for other in deliveries)]
+    if all(_earliest_completion_s(row, rules) == math.inf for row in last):
         yield Violation.LOST
     if any(not 1 <= row.count <= rules.delivery_limit for row in deliveries):
         yield Violation.DELIVERY_COUNT
+
+    def may_be_ignored(late: Delivery, successor: Delivery) -> bool:
+        """Return whether a confirmed acknowledgement can have arrived below the start offset, after `successor`."""
+        expiry_s = late.requested_s + rules.lock_duration_s
+        return max(expiry_s, successor.requested_s) < min(successor.received_s, late.confirmed_s) and any(
+            row is not late and _earliest_completion_s(row, rules) < late.confirmed_s for row in last
+        )
+
     for first, second in permutations(deliveries, 2):
-        if first.confirmed_s < second.requested_s:
-            if first.ack_type != RELEASE:
+        is_later = _is_later(second, first, rules)
+        if _is_confirmed(first, ACCEPT, REJECT) and not may_be_ignored(first, second):
+            if is_later or (_is_confirmed(second, ACCEPT, REJECT) and not may_be_ignored(second, first)):
                 yield Violation.RETURNED
-            elif second.count <= first.count:
+        elif _is_confirmed(first, RELEASE) and is_later:
+            if second.received_s < first.given_up_s and not may_be_ignored(first, second):
+                yield Violation.SHARED_LOCK
+            if second.count <= first.count:
                 yield Violation.DELIVERY_COUNT
-        elif all(
-            row.confirmed_s < row.requested_s + rules.lock_duration_s and row.ack_type != RELEASE
-            for row in (first, second)
+        if (first.count == second.count or (is_later and second.count < first.count)) and (
+            _has_no_outage(first, second, rules) or max(first.confirmed_s, second.confirmed_s) < math.inf
         ):
-            yield Violation.RETURNED
+            yield Violation.DELIVERY_COUNT
         # The second lock certainly existed at some time between the request and the response, and then until its end.
         end_s, second_end_s = _certain_lock_end_s(first, rules), _certain_lock_end_s(second, rules)
         is_acquired_inside = first.received_s < second.requested_s and second.received_s < end_s
         if is_acquired_inside or max(first.received_s, second.received_s) < min(end_s, second_end_s):
             yield Violation.SHARED_LOCK
+
+
+def _is_confirmed(delivery: Delivery, *ack_types: int) -> bool:
+    return delivery.confirmed_s < math.inf and delivery.ack_type in ack_types
+
+
+def _has_no_outage(first: Delivery, second: Delivery, rules: Rules) -> bool:
+    begin_s, finish_s = min(first.requested_s, second.requested_s), max(first.received_s, second.received_s)
+    return not any(start_s <= finish_s and begin_s <= end_s for start_s, end_s in rules.outages)
+
+
+def _is_later(second: Delivery, first: Delivery, rules: Rules) -> bool:
+    """Return whether `second` was certainly acquired after `first`. An outage can lower an unconfirmed count."""
+    if first.received_s < second.requested_s:
+        return True
+    is_count_kept = second.confirmed_s < math.inf or _has_no_outage(first, second, rules)
+    return second.count > first.count and is_count_kept and first.requested_s < second.received_s
+
+
+def _earliest_completion_s(delivery: Delivery, rules: Rules) -> float:
+    """Return the earliest time at which a delivery can have completed its record, or infinity."""
+    if delivery.count >= rules.delivery_limit:
+        return min(delivery.given_up_s, delivery.requested_s + rules.lock_duration_s)
+    return delivery.given_up_s if delivery.ack_type in (ACCEPT, REJECT) else math.inf
 
 
 def _certain_lock_end_s(delivery: Delivery, rules: Rules) -> float:

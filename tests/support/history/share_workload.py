@@ -115,6 +115,11 @@ class ShareWorkload:
         for consumer in self._clients:
             consumer.result(TIMEOUT_S)
         self.stats.update(records=sum(ends), deliveries=sum(map(len, self._deliveries)))
+        for deliveries in self._deliveries:
+            completed = Counter(
+                row.offset for row in deliveries if row.confirmed_s < math.inf and row.ack_type != RELEASE
+            )
+            self.stats["records with a late confirmation"] += sum(count > 1 for count in completed.values())
         rules, found = Rules(DELIVERY_LIMIT, LOCK_DURATION_MS / 1000 - 0.01, self._outages), {}
         for deliveries, end_offset in zip(self._deliveries, ends, strict=True):
             found |= find_violations(deliveries, end_offset, rules)
