@@ -451,7 +451,7 @@ class DelayedShareFetch(DelayedOperation):
                 self._read_partitions(reads, may_wait, is_queued)
                 can_wait = self._partitions or any(map(_is_transient, self._errors.values()))
                 available_bytes = sum(read.available_bytes for read in reads.values())
-                if may_wait and can_wait and available_bytes < max(1, self.min_bytes) and len(reads) < MAX_FETCH_READS:
+                if may_wait and can_wait and available_bytes < max(1, self.min_bytes) and not _is_full(reads):
                     return None
                 results = self._acquire(reads)
                 if results is not None:
@@ -467,15 +467,8 @@ class DelayedShareFetch(DelayedOperation):
     def _read_partitions(self, reads: dict[TopicIdPartition, ShareRead], may_wait: bool, is_queued: bool) -> None:
         api, request = self._api, self._request
         max_records, max_bytes, failed = min(request.max_records, MAX_FETCH_RECORDS), self._max_bytes, []
-        load_count = range_count = 0
+        load_count = 0
         for key, share_partition in self._partitions.items():
-            if len(reads) + load_count >= MAX_FETCH_READS:  # the end of a load wakes the fetch
-                break
-            if (
-                range_count >= MAX_STEP_RANGES
-                and sum(read.available_bytes for read in reads.values()) >= self.min_bytes
-            ):
-                break
             was_loading = share_partition.is_loading_pages
             try:
                 if share_partition.failure is not None:
@@ -501,9 +494,10 @@ class DelayedShareFetch(DelayedOperation):
             load_count += share_partition.is_loading_pages and not was_loading
             if read is not None:
                 reads[key] = read
-                range_count += max(len(read.spans), len(read.batches))
                 max_records -= read.record_count
                 max_bytes -= len(read.region)
+            if _is_full(reads, load_count):  # the end of a load wakes the fetch
+                break
         for key in failed:
             self._leave(self._partitions.pop(key))
 
@@ -581,6 +575,12 @@ def _collect_acknowledgements(request: ShareFetchRequest | ShareAcknowledgeReque
 def _check_partition_count(topics: list[Any]) -> None:
     if len(topics) > MAX_SESSION_PARTITIONS or sum(len(topic.partitions) for topic in topics) > MAX_SESSION_PARTITIONS:
         raise ShareError(ErrorCode.INVALID_REQUEST, f"The request has more than {MAX_SESSION_PARTITIONS} partitions.")
+
+
+def _is_full(reads: dict[TopicIdPartition, ShareRead], load_count: int = 0) -> bool:
+    """Return whether one response may read no further partitions."""
+    range_count = sum(max(len(read.spans), len(read.batches)) for read in reads.values())
+    return len(reads) + load_count >= MAX_FETCH_READS or range_count >= MAX_STEP_RANGES
 
 
 def _is_transient(failure: Exception) -> bool:

@@ -119,8 +119,7 @@ def combine_batches(stored: Sequence[StateBatch], updates: Sequence[StateBatch],
     del batches[: bisect_left(batches, start_offset, key=_last_offset)]
     if batches and batches[0].first_offset < start_offset:
         batches[0] = batches[0]._replace(first_offset=start_offset)
-    is_small = len(updates) <= _MAX_UNFLATTENED_UPDATES and len(batches) <= MAX_WRITE_BATCHES
-    for first, last, state, count in updates if is_small else _flatten(updates):
+    for first, last, state, count in updates if len(updates) <= _MAX_UNFLATTENED_UPDATES else _flatten(updates):
         position = max(first, start_offset)  # the first offset of the update that has not been applied
         if position > last:
             continue
