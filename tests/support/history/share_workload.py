@@ -189,7 +189,9 @@ class ShareWorkload:
             self.stats["consumer kills"] += 1
             if rng.random() < 0.5:
                 return False
-        time.sleep(LOCK_DURATION_MS / 1000 * rng.uniform(0.9, 1.1) if rng.random() < 0.005 else rng.uniform(0, 0.02))
+        # A stall ends at about the time of the expiry, or so much later that the start offset may have passed.
+        stall_s = LOCK_DURATION_MS / 1000 * rng.choice((rng.uniform(0.9, 1.1), rng.uniform(2, 3)))
+        time.sleep(stall_s if rng.random() < 0.01 else rng.uniform(0, 0.02))
         # The other records are left until their locks expire.
         acknowledged = [delivery for delivery in deliveries if rng.random() < 0.98]
         for delivery in acknowledged:
