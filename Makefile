@@ -69,7 +69,7 @@ help:
 	@echo "make bench-security    measure the cost of TLS and ACLs (about 10 minutes; see ARGS=--help)"
 	@echo "make bench-tiered      measure tiered storage on SeaweedFS (about 10 minutes and 12 GiB; see ARGS=--help)"
 	@echo "make bench-cluster     compare three brokers with three Kafka nodes (about 7 minutes and 30 GiB; see ARGS=--help)"
-	@echo "make bench-share       compare share groups with Apache Kafka (about 4 minutes; see ARGS=--help)"
+	@echo "make bench-share       compare share groups with Apache Kafka (about 6 minutes; see ARGS=--help)"
 	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"

@@ -39,8 +39,8 @@ from tests.bench.kafka import generators, process
 from tests.bench.kafka.brokers import KafkaUnderTest
 from tests.bench.kafka.generators import LOADGEN, RECORDS
 from tests.bench.kafka.traffic import MAX_JIT_CORES
-from tests.bench.load import scratch
-from tests.bench.tiered import MIB, log
+from tests.bench.load import MEBIBYTE as MIB
+from tests.bench.load import log, scratch
 from tests.support import batches
 from tests.support.broker import BrokerProcess
 from tests.support.cluster import DEFAULT_PROPERTIES, Cluster

@@ -11,6 +11,7 @@ import os
 import shutil
 import socket
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -66,6 +67,18 @@ class Result:
 
 
 HEADING = f"{'':<44} {'min':>10} {'median':>10} {'max':>10}"
+
+
+def log(message: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
+
+
+def format_ratio(name: str, unit: str, pairs: Sequence[tuple[float, float]], target: str) -> str:
+    """Return the table row for (result, reference) pairs."""
+    ratios = [result / reference for result, reference in pairs]
+    medians = " | ".join(f"{statistics.median(side):.1f} {unit}" for side in zip(*pairs, strict=True))
+    ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
+    return f"| {name} | {medians} | {ratio} | {target} |"
 
 
 def connect(address: tuple[str, int]) -> socket.socket:

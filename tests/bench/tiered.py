@@ -8,9 +8,9 @@ import argparse
 import asyncio
 import contextlib
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -20,8 +20,9 @@ from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.remote.topic_catalog import MAX_OBSOLETE_RATIO
 from odradek.storage.remote.metadata import TopicIdPartition
 from tests.bench.kafka import generators, process
-from tests.bench.kafka.generators import LOADGEN, RECORDS, Generator
-from tests.bench.load import scratch
+from tests.bench.kafka.generators import LOADGEN, Generator
+from tests.bench.load import MEBIBYTE as MIB
+from tests.bench.load import format_ratio, log, scratch
 from tests.support import batches, catalog
 from tests.support.admin import set_configs
 from tests.support.broker import BrokerProcess
@@ -29,7 +30,6 @@ from tests.support.raw_client import RawClient, eventually
 from tests.support.seaweedfs import S3Location, SeaweedFS
 from tests.support.tiered import local_base_offsets, tiered_properties
 
-MIB = 1 << 20
 PARTITIONS = 4
 SEGMENT_BYTES = 64 * MIB
 LOCAL_RETENTION_BYTES = 512 * MIB
@@ -46,17 +46,6 @@ CATALOG_PARTITIONS = 100
 CACHE_TTL_S = 1
 TIMEOUT_S = 300
 TRANSFERS = ("Upload", "Catch-up read", "Catch-up read into one buffer")
-
-
-def log(message: str) -> None:
-    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
-
-
-def format_ratio(name: str, unit: str, pairs: Sequence[tuple[float, float]], target: str) -> str:
-    """Return the table row for (result, reference) pairs."""
-    ratios = [result / reference for result, reference in pairs]
-    medians = " | ".join(f"{median(side):.1f} {unit}" for side in zip(*pairs, strict=True))
-    return f"| {name} | {medians} | {median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f}) | {target} |"
 
 
 def format_peak(name: str, broker: BrokerProcess) -> str:
@@ -90,11 +79,7 @@ def run_broker(directory: Path, location: S3Location | None) -> Iterator[tuple[B
         assert not broker.logged_errors(), broker.logged_errors()
 
 
-def start_generator(
-    mode: str, broker: BrokerProcess, topic: str, partitions: int = PARTITIONS, **options: object
-) -> contextlib.AbstractContextManager[Generator]:
-    flags = {"broker": broker.bootstrap, "topic": topic, "partitions": partitions, "input": RECORDS, "headers": 3}
-    return generators.start([LOADGEN, mode], **flags, **options)
+start_generator = partial(generators.start_loadgen, partitions=PARTITIONS)
 
 
 def count_local_bytes(broker: BrokerProcess, topic: str) -> int:
@@ -255,7 +240,7 @@ def run_latency(directory: Path, arguments: argparse.Namespace) -> Iterator[str]
             broker, client = stack.enter_context(run_broker(directory, location))
             for topic in ("background", "probe"):
                 client.create_topic(topic, **configs)
-            sides.append((broker, stack.enter_context(start_generator("fill", broker, "background", 1))))
+            sides.append((broker, stack.enter_context(start_generator("fill", broker, "background", partitions=1))))
         pairs = []
         for _ in range(arguments.rounds):
             samples = []

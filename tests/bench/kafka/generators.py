@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-from tests.support.broker import ROOT
+from tests.support.broker import ROOT, BrokerProcess
 
 LOADGEN = ROOT / "build" / "bench" / "loadgen"
 RDKAFKA = LOADGEN.with_name("rdkafka-produce")
@@ -27,10 +27,10 @@ class Generator:
         self._process = process
         self._errors = errors
 
-    def call(self, argument: float, on_poll: Callable[[], None] = lambda: None) -> dict[str, float]:
+    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, float]:
         """Run one phase and return its report, calling `on_poll` periodically. Raise if the generator fails."""
         with contextlib.suppress(BrokenPipeError):
-            self._process.stdin.write(b"%f\n" % argument)
+            self._process.stdin.write(f"{argument}\n".encode() if isinstance(argument, str) else b"%f\n" % argument)
         for _ in range(int(TIMEOUT_S / _POLL_INTERVAL_S)):
             if select.select([self._process.stdout], [], [], _POLL_INTERVAL_S)[0]:
                 if line := self._process.stdout.readline():
@@ -60,6 +60,13 @@ def start(command: Sequence[str | Path], **flags: object) -> Iterator[Generator]
             yield Generator(process, errors)
         finally:
             process.kill()
+
+
+def start_loadgen(
+    mode: str, broker: BrokerProcess, topic: str, **flags: object
+) -> contextlib.AbstractContextManager[Generator]:
+    """Run a mode of the franz-go generator on one topic. Its records have three headers."""
+    return start([LOADGEN, mode], broker=broker.bootstrap, topic=topic, input=RECORDS, headers=3, **flags)
 
 
 def are_built() -> bool:

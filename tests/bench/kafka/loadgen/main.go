@@ -36,6 +36,7 @@ var (
 	rate        = flag.Int("rate", 1000, "paced: records per second")
 	reuseBuffer = flag.Bool("reuse-buffer", false, "catch-up: read all responses into one buffer, without franz-go")
 	shareGroup  = flag.String("group", "load", "share, share-raw: group id")
+	fetchBytes  = flag.Int("fetch-bytes", 50<<20, "share, share-raw: fetch.max.bytes")
 	caFile      = flag.String("ca", "", "PEM file of the trusted certificate; enables TLS")
 
 	ctx = context.Background()

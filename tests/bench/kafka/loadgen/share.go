@@ -45,6 +45,7 @@ func share() handler {
 		client := newClient(
 			kgo.ConsumeTopics(*topic),
 			kgo.ShareGroup(*shareGroup),
+			kgo.FetchMaxBytes(int32(*fetchBytes)),
 			kgo.FetchMaxWait(500*time.Millisecond),
 			kgo.ShareAckCallback(func(_ *kgo.Client, results kgo.ShareAckResults) { check(results.Error()) }),
 		)
@@ -72,6 +73,7 @@ func shareRaw() handler {
 		request := kmsg.NewPtrShareFetchRequest()
 		request.GroupID, request.MemberID = shareGroup, kmsg.StringPtr(strconv.Itoa(index))
 		request.MaxWaitMillis, request.MinBytes, request.MaxRecords, request.BatchSize = 500, 1, 500, 500
+		request.MaxBytes = int32(*fetchBytes)
 		request.Topics = []kmsg.ShareFetchRequestTopic{
 			{TopicID: described.TopicID, Partitions: make([]kmsg.ShareFetchRequestTopicPartition, 1)},
 		}
