@@ -496,8 +496,8 @@ class DelayedShareFetch(DelayedOperation):
                 reads[key] = read
                 max_records -= read.record_count
                 max_bytes -= len(read.region)
-            if _is_full(reads, load_count):  # the end of a load wakes the fetch
-                break
+            if (read is not None or share_partition.is_loading_pages) and _is_full(reads, load_count):
+                break  # the end of a load wakes the fetch
         for key in failed:
             self._leave(self._partitions.pop(key))
 
