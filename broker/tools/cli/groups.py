@@ -77,29 +77,27 @@ GROUP_TYPES = ("Classic", "Consumer")
 INACTIVE_STATES = ("Empty", "Dead")
 
 
-def build_parser() -> CommandParser:
-    """Build the argument parser."""
-    parser = CommandParser("groups", "List, describe and delete consumer groups, and reset or delete their offsets.")
+def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int) -> CommandParser:
+    """Build a parser with the options that the commands for consumer groups and share groups have in common."""
+    description = f"List, describe and delete {group_type} groups, and reset or delete their offsets."
+    parser = CommandParser(command, description)
     add_connection_options(parser)
     add = parser.add_argument
-    add("--list", action="store_true", help="list all consumer groups")
+    add("--list", action="store_true", help=f"list all {group_type} groups")
     add("--describe", action="store_true", help="describe group offsets and lag, members or state")
-    add("--delete", action="store_true", help="delete groups and their committed offsets")
-    add("--reset-offsets", action="store_true", help="reset the offsets of inactive groups")
-    add("--delete-offsets", action="store_true", help="delete a group's committed offsets for the given topics")
-    add("--validate-regex", metavar="REGEX", help="validate a subscription regular expression (RE2 syntax)")
-    add("--group", action="append", default=[], metavar="GROUP", help="consumer group to act on (repeatable)")
-    add("--all-groups", action="store_true", help="apply to all consumer groups")
+    add("--delete", action="store_true", help="delete empty groups and their offsets")
+    add("--reset-offsets", action="store_true", help="reset the offsets of empty or new groups")
+    add("--delete-offsets", action="store_true", help="delete a group's offsets for the given topics")
+    add("--group", action="append", default=[], metavar="GROUP", help=f"{group_type} group to act on (repeatable)")
+    add("--all-groups", action="store_true", help=f"apply to all {group_type} groups")
     add(
         "--topic",
         action="append",
         default=[],
         metavar="TOPIC[:0,1]",
-        help="topic, and optionally partitions, whose offsets to reset or delete (repeatable)",
+        help="topic whose offsets to reset or delete (repeatable); partitions can follow, except to delete share state",
     )
-    add(
-        "--all-topics", action="store_true", help="with --reset-offsets: apply to all partitions with committed offsets"
-    )
+    add("--all-topics", action="store_true", help="with --reset-offsets: apply to all partitions that have offsets")
     add("--offsets", action="store_true", help="with --describe: show offsets and lag per partition (default)")
     add("--members", action="store_true", help="with --describe: show group members")
     add(
@@ -109,6 +107,32 @@ def build_parser() -> CommandParser:
         metavar="STATES",
         help="show each group's state; with --list and a value, list only groups in those states",
     )
+    add("--verbose", action="store_true", help="with --describe: also show epochs and assignments")
+    add(
+        "--timeout",
+        type=int,
+        default=default_timeout_ms,
+        metavar="MS",
+        help=f"timeout for each request, including its retries, in milliseconds (default: {default_timeout_ms})",
+    )
+    add("--dry-run", action="store_true", help="with --reset-offsets: only show the new offsets (default)")
+    add("--execute", action="store_true", help="with --reset-offsets: store the new offsets")
+    add("--to-offset", type=int, metavar="OFFSET", help="reset to the given offset")
+    add(
+        "--to-datetime",
+        metavar="DATETIME",
+        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
+    )
+    add("--to-earliest", action="store_true", help="reset to the earliest offset")
+    add("--to-latest", action="store_true", help="reset to the latest offset")
+    return parser
+
+
+def build_parser() -> CommandParser:
+    """Build the argument parser."""
+    parser = build_group_parser("groups", "consumer", default_timeout_ms=DEFAULT_TIMEOUT_MS)
+    add = parser.add_argument
+    add("--validate-regex", metavar="REGEX", help="validate a subscription regular expression (RE2 syntax)")
     add(
         "--type",
         nargs="?",
@@ -116,35 +140,13 @@ def build_parser() -> CommandParser:
         metavar="TYPES",
         help="with --list: show each group's type; with a value, list only groups of those types",
     )
-    add("--verbose", action="store_true", help="with --describe: also show epochs and assignments")
-    add(
-        "--timeout",
-        type=int,
-        default=DEFAULT_TIMEOUT_MS,
-        metavar="MS",
-        help="timeout for each request, including its retries, in milliseconds (default: 5000)",
-    )
-    add(
-        "--dry-run",
-        action="store_true",
-        help="with --reset-offsets: show the new offsets without committing them (default)",
-    )
-    add("--execute", action="store_true", help="with --reset-offsets: commit the new offsets")
     add(
         "--export",
         action="store_true",
         help="with --reset-offsets: print the new offsets as CSV for use with --from-file",
     )
-    add("--to-offset", type=int, metavar="OFFSET", help="reset to the given offset")
     add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
-    add(
-        "--to-datetime",
-        metavar="DATETIME",
-        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
-    )
     add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
-    add("--to-earliest", action="store_true", help="reset to the earliest offset")
-    add("--to-latest", action="store_true", help="reset to the latest offset")
     add(
         "--to-current", action="store_true", help="reset to the committed offset, or the latest offset if there is none"
     )
@@ -160,7 +162,7 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
     _check_scope(parser, options)
     _check_output_options(parser, options)
     if options.action == "reset-offsets":
-        _select_reset_scenario(parser, options)
+        select_reset_scenario(parser, options, RESET_SCENARIOS)
     return options
 
 
@@ -200,15 +202,15 @@ def _check_output_options(parser: CommandParser, options: Namespace) -> None:
             parser.error(f"{_option_name(name)} requires {' or '.join(map(_option_name, actions))}")
 
 
-def _select_reset_scenario(parser: CommandParser, options: Namespace) -> None:
+def select_reset_scenario(parser: CommandParser, options: Namespace, supported: Sequence[str]) -> None:
     """Validate the --reset-offsets options and store the chosen scenario in `options.scenario`."""
     if options.dry_run and options.execute:
         parser.error("--reset-offsets only accepts one of --execute and --dry-run")
-    scenarios = [name for name in RESET_SCENARIOS if has_option(options, name)]
+    scenarios = [name for name in supported if has_option(options, name)]
     if len(scenarios) > 1:
         parser.error(f"{_option_name(scenarios[0])} cannot be used with {_option_name(scenarios[1])}")
     if not scenarios:
-        parser.error(f"--reset-offsets requires one of: {', '.join(map(_option_name, RESET_SCENARIOS))}")
+        parser.error(f"--reset-offsets requires one of: {', '.join(map(_option_name, supported))}")
     if not (options.topic or options.all_topics or options.from_file is not None):
         parser.error("One of the reset scopes should be defined: --all-topics, --topic")
     options.scenario = scenarios[0]
@@ -706,7 +708,7 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
         plans[group_id] = planner.plan(group_id)
         if options.execute and plans[group_id]:
             commit_offsets(client, group_id, plans[group_id])
-    _show_resets(plans, options)
+    show_resets(plans, options)
     return status
 
 
@@ -720,7 +722,8 @@ def _fetch_group_state(client: ClusterClient, group_id: str) -> str:
         return "Dead"
 
 
-def _show_resets(plans: dict[str, PartitionOffsets], options: Namespace) -> None:
+def show_resets(plans: dict[str, PartitionOffsets], options: Namespace) -> None:
+    """Print the new offsets of each group as JSON, CSV or a table."""
     rows = [(group, partition, offset) for group, offsets in plans.items() for partition, offset in offsets.items()]
     if options.json:
         for group, (topic, index), offset in rows:

@@ -9,17 +9,19 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
 
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.client_options import open_client
 from odradek.broker.tools.cli.groups import (
     EMPTY_STATE,
     MISSING_EXECUTE_WARNING,
     Column,
     OffsetResetPlanner,
+    build_group_parser,
     delete_groups,
     format_assignment,
-    format_reset_table,
     format_table,
     parse_choices,
+    select_reset_scenario,
+    show_resets,
 )
 from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
@@ -46,52 +48,8 @@ _GROUP = Column("GROUP", 15)
 
 def build_parser() -> CommandParser:
     """Build the argument parser."""
-    parser = CommandParser("share-groups", "List, describe and delete share groups, and reset or delete their offsets.")
-    add_connection_options(parser)
-    add = parser.add_argument
-    add("--list", action="store_true", help="list all share groups")
-    add("--describe", action="store_true", help="describe start offsets and lag, members or state")
-    add("--delete", action="store_true", help="delete empty groups and their delivery state")
-    add("--reset-offsets", action="store_true", help="set the start offsets of an empty or new group")
-    add("--delete-offsets", action="store_true", help="delete an empty group's delivery state for the given topics")
-    add("--group", action="append", default=[], metavar="GROUP", help="share group to act on (repeatable)")
-    add("--all-groups", action="store_true", help="with --describe or --delete: apply to all share groups")
-    add(
-        "--topic",
-        action="append",
-        default=[],
-        metavar="TOPIC[:0,1]",
-        help="topic whose offsets to reset or delete (repeatable); a reset can be limited to some partitions",
-    )
-    add("--all-topics", action="store_true", help="with --reset-offsets: apply to all partitions of the group")
-    add("--offsets", action="store_true", help="with --describe: show start offsets and lag per partition (default)")
-    add("--members", action="store_true", help="with --describe: show group members")
-    add(
-        "--state",
-        nargs="?",
-        const="",
-        metavar="STATES",
-        help="show each group's state; with --list and a value, list only groups in those states",
-    )
-    add("--verbose", action="store_true", help="with --describe: also show epochs")
-    add(
-        "--timeout",
-        type=int,
-        default=DEFAULT_TIMEOUT_MS,
-        metavar="MS",
-        help="timeout for each request, including its retries, in milliseconds (default: 30000)",
-    )
-    add("--dry-run", action="store_true", help="with --reset-offsets: only show the new offsets (default)")
-    add("--execute", action="store_true", help="with --reset-offsets: set the new offsets")
-    add("--to-earliest", action="store_true", help="reset to the earliest offset")
-    add("--to-latest", action="store_true", help="reset to the latest offset")
-    add(
-        "--to-datetime",
-        metavar="DATETIME",
-        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
-    )
-    add("--to-offset", type=int, metavar="OFFSET", help="reset to the given offset")
-    parser.set_defaults(from_file=None)
+    parser = build_group_parser("share-groups", "share", default_timeout_ms=DEFAULT_TIMEOUT_MS)
+    parser.set_defaults(from_file=None, export=False)
     return parser
 
 
@@ -112,12 +70,7 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
     if sum(has_option(options, name) for name in ("members", "offsets", "state")) > 1:
         parser.error("--describe takes at most one of these options: --members, --offsets, --state")
     if action == "reset-offsets":
-        scenarios = [name for name in RESET_SCENARIOS if has_option(options, name)]
-        if len(scenarios) != 1:
-            parser.error("--reset-offsets requires one of: --to-earliest, --to-latest, --to-datetime, --to-offset")
-        if options.dry_run and options.execute:
-            parser.error("--reset-offsets only accepts one of --execute and --dry-run")
-        options.scenario = scenarios[0]
+        select_reset_scenario(parser, options, RESET_SCENARIOS)
     return options
 
 
@@ -244,11 +197,7 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     offsets = OffsetResetPlanner(client, options).plan(group_id)
     if options.execute:
         alter_share_offsets(client, group_id, offsets)
-    if options.json:
-        for (topic, index), offset in offsets.items():
-            print_json({"group": group_id, "topic": topic, "partition": index, "newOffset": offset})
-    else:
-        print_lines(format_reset_table((group_id, partition, offset) for partition, offset in offsets.items()))
+    show_resets({group_id: offsets}, options)
     return 0
 
 

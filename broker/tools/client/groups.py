@@ -140,21 +140,14 @@ def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescrip
         ResponseError: The coordinator returned an error, or the group is not a consumer group.
     """
     try:
-        request = ConsumerGroupDescribeRequest(group_ids=[group_id])
-        group = single_result(
-            client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request, get_error_codes=group_error_codes).groups
-        )
-        if group.error_code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
-            raise_for_error(group.error_code, group.error_message)
-            return _parse_consumer_group(group, find_coordinator_node(client, group_id))
+        group = request_group(client, group_id, ConsumerGroupDescribeRequest(group_ids=[group_id]))
+        return _parse_consumer_group(group, find_coordinator_node(client, group_id))
     except UnsupportedApiError:
         pass  # an older broker has classic groups only
-    group = single_result(
-        client.request_from_coordinator(
-            GROUP_KEY_TYPE, group_id, DescribeGroupsRequest(groups=[group_id]), get_error_codes=group_error_codes
-        ).groups
-    )
-    raise_for_error(group.error_code, group.error_message)
+    except ResponseError as error:
+        if error.code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+            raise
+    group = request_group(client, group_id, DescribeGroupsRequest(groups=[group_id]))
     return _parse_classic_group(group, find_coordinator_node(client, group_id))
 
 
@@ -359,9 +352,14 @@ def flatten_assignment(assignment: Any) -> list[TopicPartition]:
     )
 
 
-def group_error_codes(response: Any) -> list[int]:
-    """Return the error code of each group in a response."""
-    return [group.error_code for group in response.groups]
+def request_group(client: ClusterClient, group_id: str, request: Any) -> Any:
+    """Send a request about one group to its coordinator, and return the entry in `groups` or raise ResponseError."""
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group_id, request, get_error_codes=lambda response: [row.error_code for row in response.groups]
+    )
+    group = single_result(response.groups)
+    raise_for_error(group.error_code, group.error_message)
+    return group
 
 
 def _extract_group_offsets(response: Any) -> Any:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from odradek.broker.tools.client.client import GROUP_KEY_TYPE, ClusterClient
 from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.errors import format_error_code, raise_for_error, single_result
+from odradek.broker.tools.client.errors import format_error_code, raise_for_error
 from odradek.broker.tools.client.groups import (
     ConsumerGroupDescription,
     MemberDescription,
     find_coordinator_node,
     flatten_assignment,
-    group_error_codes,
+    request_group,
 )
 from odradek.protocol.messages import alter_share_group_offsets as alter
 from odradek.protocol.messages import delete_share_group_offsets as delete
@@ -41,7 +41,7 @@ def describe_share_group(client: ClusterClient, group_id: str) -> ConsumerGroupD
     Raises:
         ResponseError: The coordinator returned an error, or there is no such share group.
     """
-    group = _request_group(client, group_id, ShareGroupDescribeRequest(group_ids=[group_id]))
+    group = request_group(client, group_id, ShareGroupDescribeRequest(group_ids=[group_id]))
     members = [
         MemberDescription(m.member_id, "", m.client_id, m.client_host, flatten_assignment(m.assignment), m.member_epoch)
         for m in sorted(group.members, key=lambda member: member.member_id)
@@ -64,7 +64,7 @@ def list_share_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartit
         ResponseError: The coordinator returned a group-level error.
     """
     wanted = describe.DescribeShareGroupOffsetsRequestGroup(group_id=group_id, topics=None)
-    group = _request_group(client, group_id, describe.DescribeShareGroupOffsetsRequest(groups=[wanted]))
+    group = request_group(client, group_id, describe.DescribeShareGroupOffsetsRequest(groups=[wanted]))
     offsets = {
         TopicPartition(topic.topic_name, each.partition_index): SharePartitionInfo(
             *(None if min(n, each.start_offset) < 0 else n for n in (each.leader_epoch, each.start_offset, each.lag))
@@ -120,10 +120,3 @@ def delete_share_offsets(client: ClusterClient, group_id: str, topics: Iterable[
         topic.topic_name: (topic.error_message or format_error_code(topic.error_code)) if topic.error_code else None
         for topic in response.responses
     }
-
-
-def _request_group(client: ClusterClient, group_id: str, request: Any) -> Any:
-    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request, get_error_codes=group_error_codes)
-    group = single_result(response.groups)
-    raise_for_error(group.error_code, group.error_message)
-    return group

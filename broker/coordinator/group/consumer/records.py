@@ -127,31 +127,26 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
         ),
     )
     key = ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
-    return _record(key, value, ParsedMemberMetadata(key, value))
+    return build_record(key, value, ParsedMemberMetadata(key, value))
 
 
 def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
     """Build the record for the group epoch and metadata hash."""
     value = ConsumerGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
-    return _record(ConsumerGroupMetadataKey(group_id=group_id), value)
+    return build_record(ConsumerGroupMetadataKey(group_id=group_id), value)
 
 
 def target_assignment_record(group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
     """Build a member's target assignment record."""
-    value = ConsumerGroupTargetAssignmentMemberValue(
-        topic_partitions=[
-            TopicPartition(topic_id=topic_id, partitions=sorted(partitions))
-            for topic_id, partitions in sorted(target.items())
-        ]
-    )
+    value = ConsumerGroupTargetAssignmentMemberValue(topic_partitions=to_entries(TopicPartition, target))
     key = ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id)
-    return _record(key, value, ParsedTargetAssignment(group_id, member_id, target))
+    return build_record(key, value, ParsedTargetAssignment(group_id, member_id, target))
 
 
 def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
     """Build the record for the target assignment epoch."""
     value = ConsumerGroupTargetAssignmentMetadataValue(assignment_epoch=epoch, assignment_timestamp=timestamp_ms)
-    return _record(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id), value)
+    return build_record(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id), value)
 
 
 def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
@@ -164,7 +159,7 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
         partitions_pending_revocation=_to_topic_partitions(member.pending_revocation),
     )
     key = ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id)
-    return _record(key, value, ParsedCurrentAssignment(group_id, member))
+    return build_record(key, value, ParsedCurrentAssignment(group_id, member))
 
 
 def regex_record(group_id: str, expression: str, resolved: ResolvedRegex) -> CoordinatorRecord:
@@ -173,12 +168,12 @@ def regex_record(group_id: str, expression: str, resolved: ResolvedRegex) -> Coo
         topics=sorted(resolved.topics), version=resolved.version, timestamp=resolved.timestamp_ms
     )
     key = ConsumerGroupRegularExpressionKey(group_id=group_id, regular_expression=expression)
-    return _record(key, value, ParsedRegex(group_id, expression, resolved))
+    return build_record(key, value, ParsedRegex(group_id, expression, resolved))
 
 
 def regex_tombstone(group_id: str, expression: str) -> CoordinatorRecord:
     """Build the tombstone for a resolved regex."""
-    return _tombstone(ConsumerGroupRegularExpressionKey(group_id=group_id, regular_expression=expression))
+    return build_tombstone(ConsumerGroupRegularExpressionKey(group_id=group_id, regular_expression=expression))
 
 
 def partition_metadata_tombstone(group_id: str) -> CoordinatorRecord:
@@ -186,14 +181,14 @@ def partition_metadata_tombstone(group_id: str) -> CoordinatorRecord:
 
     Kafka 4.1 replaced this record with the metadata hash in the group epoch record.
     """
-    return _tombstone(ConsumerGroupPartitionMetadataKey(group_id=group_id))
+    return build_tombstone(ConsumerGroupPartitionMetadataKey(group_id=group_id))
 
 
 def member_tombstones(group_id: str, member_id: str) -> Iterator[CoordinatorRecord]:
     """Yield the tombstones for a member."""
-    yield _tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
-    yield _tombstone(ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id))
-    yield _tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
+    yield build_tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
+    yield build_tombstone(ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id))
+    yield build_tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
 
 
 def consumer_group_tombstones(
@@ -210,16 +205,16 @@ def consumer_group_tombstones(
         for member_id in group.members
     ]
     for member_id in member_ids:
-        yield _tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
+        yield build_tombstone(ConsumerGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member_id))
     for member_id in member_ids:
-        yield _tombstone(ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id))
-    yield _tombstone(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id))
+        yield build_tombstone(ConsumerGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id))
+    yield build_tombstone(ConsumerGroupTargetAssignmentMetadataKey(group_id=group_id))
     for member_id in member_ids:
-        yield _tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
+        yield build_tombstone(ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member_id))
     for expression in group.resolved_regexes:
         yield regex_tombstone(group_id, expression)
     yield partition_metadata_tombstone(group_id)
-    yield _tombstone(ConsumerGroupMetadataKey(group_id=group_id))
+    yield build_tombstone(ConsumerGroupMetadataKey(group_id=group_id))
 
 
 def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
@@ -235,12 +230,19 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
         yield current_assignment_record(group_id, member)
 
 
-def _record(key: object, value: object, parsed: ParsedConsumerRecord | None = None) -> CoordinatorRecord:
+def build_record(key: object, value: object, parsed: ParsedConsumerRecord | None = None) -> CoordinatorRecord:
+    """Encode a consumer group or share group record."""
     return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed)
 
 
-def _tombstone(key: object) -> CoordinatorRecord:
+def build_tombstone(key: object) -> CoordinatorRecord:
+    """Encode the tombstone for a key."""
     return CoordinatorRecord(encode_key(key), None)
+
+
+def to_entries(entry_type: Any, partitions: MemberAssignment) -> list[Any]:
+    """Convert partitions by topic id to sorted entries of a record value."""
+    return [entry_type(topic_id=topic_id, partitions=sorted(each)) for topic_id, each in sorted(partitions.items())]
 
 
 def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions]:

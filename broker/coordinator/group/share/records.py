@@ -12,13 +12,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember, with_epoch, without_epochs
+from odradek.broker.coordinator.group.consumer.records import build_record, build_tombstone, to_entries
 from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored import share_group as stored
-from odradek.protocol.stored.framing import decode_key, decode_versioned, encode_key, encode_versioned
-
-VALUE_VERSION = 0
+from odradek.protocol.stored.framing import decode_key, decode_versioned
 
 _VALUE_TYPES: dict[Any, Any] = {
     stored.ShareGroupMemberMetadataKey: stored.ShareGroupMemberMetadataValue,
@@ -38,25 +37,25 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
         client_host=member.client_host,
         subscribed_topic_names=sorted(member.topic_names),
     )
-    return _record(stored.ShareGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
+    return build_record(stored.ShareGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
 
 
 def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
     """Build the record for the group epoch and metadata hash."""
     value = stored.ShareGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
-    return _record(stored.ShareGroupMetadataKey(group_id=group_id), value)
+    return build_record(stored.ShareGroupMetadataKey(group_id=group_id), value)
 
 
 def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
     """Build the record for the target assignment epoch."""
     value = stored.ShareGroupTargetAssignmentMetadataValue(assignment_epoch=epoch, assignment_timestamp=timestamp_ms)
-    return _record(stored.ShareGroupTargetAssignmentMetadataKey(group_id=group_id), value)
+    return build_record(stored.ShareGroupTargetAssignmentMetadataKey(group_id=group_id), value)
 
 
 def target_assignment_record(group_id: str, member_id: str, target: Partitions) -> CoordinatorRecord:
     """Build a member's target assignment record."""
-    value = stored.ShareGroupTargetAssignmentMemberValue(topic_partitions=_to_entries(stored.TopicPartition, target))
-    return _record(stored.ShareGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id), value)
+    value = stored.ShareGroupTargetAssignmentMemberValue(topic_partitions=to_entries(stored.TopicPartition, target))
+    return build_record(stored.ShareGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id), value)
 
 
 def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
@@ -65,16 +64,18 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
         member_epoch=member.epoch,
         previous_member_epoch=member.previous_epoch,
         state=member.state,
-        assigned_partitions=_to_entries(stored.TopicPartitions, without_epochs(member.assigned)),
+        assigned_partitions=to_entries(stored.TopicPartitions, without_epochs(member.assigned)),
     )
-    return _record(stored.ShareGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id), value)
+    return build_record(
+        stored.ShareGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id), value
+    )
 
 
 def state_partitions_record(group_id: str, state: StatePartitions, image: MetadataImage) -> CoordinatorRecord:
     """Build the record that lists a group's share-partitions, omitting deleted topics."""
     topics = image.topics_by_id
 
-    def to_entries(partitions: Partitions) -> list[stored.TopicPartitionsInfo]:
+    def to_infos(partitions: Partitions) -> list[stored.TopicPartitionsInfo]:
         return [
             stored.TopicPartitionsInfo(topic_id=topic_id, topic_name=topics[topic_id].name, partitions=sorted(indexes))
             for topic_id, indexes in sorted(partitions.items())
@@ -82,15 +83,15 @@ def state_partitions_record(group_id: str, state: StatePartitions, image: Metada
         ]
 
     value = stored.ShareGroupStatePartitionMetadataValue(
-        initializing_topics=to_entries(state.initializing),
-        initialized_topics=to_entries(state.initialized),
+        initializing_topics=to_infos(state.initializing),
+        initialized_topics=to_infos(state.initialized),
         deleting_topics=[
             stored.TopicInfo(topic_id=topic_id, topic_name=topics[topic_id].name)
             for topic_id in sorted(state.deleting)
             if topic_id in topics
         ],
     )
-    return _record(stored.ShareGroupStatePartitionMetadataKey(group_id=group_id), value)
+    return build_record(stored.ShareGroupStatePartitionMetadataKey(group_id=group_id), value)
 
 
 def member_tombstones(group_id: str, member_id: str) -> list[CoordinatorRecord]:
@@ -100,7 +101,7 @@ def member_tombstones(group_id: str, member_id: str) -> list[CoordinatorRecord]:
         stored.ShareGroupTargetAssignmentMemberKey,
         stored.ShareGroupMemberMetadataKey,
     )
-    return [_record(key_type(group_id=group_id, member_id=member_id), None) for key_type in key_types]
+    return [build_tombstone(key_type(group_id=group_id, member_id=member_id)) for key_type in key_types]
 
 
 def group_tombstones(group_id: str) -> list[CoordinatorRecord]:
@@ -110,7 +111,7 @@ def group_tombstones(group_id: str) -> list[CoordinatorRecord]:
         stored.ShareGroupStatePartitionMetadataKey,
         stored.ShareGroupMetadataKey,
     )
-    return [_record(key_type(group_id=group_id), None) for key_type in key_types]
+    return [build_tombstone(key_type(group_id=group_id)) for key_type in key_types]
 
 
 def replay(
@@ -169,14 +170,6 @@ def _apply_value(group: ShareGroup, key: Any, value: object) -> None:
                 frozenset(topic.topic_id for topic in value.deleting_topics),
             )
             group.may_need_initialization = group.may_have_unassigned_partitions = True
-
-
-def _record(key: object, value: object) -> CoordinatorRecord:
-    return CoordinatorRecord(encode_key(key), None if value is None else encode_versioned(value, VALUE_VERSION))
-
-
-def _to_entries(entry_type: Any, partitions: Partitions) -> list[Any]:
-    return [entry_type(topic_id=topic_id, partitions=sorted(each)) for topic_id, each in sorted(partitions.items())]
 
 
 def _from_entries(entries: Iterable[Any]) -> Partitions:
