@@ -17,7 +17,7 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
  * The Java client of tests/bench/share.py. One JVM serves all measurements, so that it stays warm.
  *
  * Each input line gets one line of JSON:
- * "open COUNT TOPIC KEY=VALUE..." creates consumers, "close" closes them, and a number accepts records for that many seconds.
+ * "open COUNT TOPIC KEY=VALUE..." creates consumers, "close" closes them, and a number consumes for that many seconds.
  */
 public class ShareLoad {
     private static final ExecutorService THREADS = Executors.newCachedThreadPool();
