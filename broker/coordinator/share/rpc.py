@@ -7,7 +7,7 @@ from typing import Any
 
 from odradek.broker.coordinator.share.state import ShareState, StateBatch
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.lazy import lazy_starmap
+from odradek.protocol.codec.lazy import lazy_map
 
 _SCALAR_FIELDS = ("state_epoch", "leader_epoch", "start_offset", "delivery_complete_count")
 
@@ -23,7 +23,7 @@ def fill_row(messages: Any, row: Any, state: ShareState) -> Any:
         if hasattr(row, name):
             setattr(row, name, getattr(state, name))
     if hasattr(row, "state_batches"):
-        row.state_batches = lazy_starmap(messages.StateBatch, state.batches)
+        row.state_batches = lazy_map(lambda batch: messages.StateBatch(*batch), state.batches)
     return row
 
 
