@@ -1,9 +1,9 @@
-"""ISO 8601 durations, in the subset that Java's `Duration.parse` accepts."""
+"""ISO 8601 times, and durations in the subset that Java's `Duration.parse` accepts."""
 
 from __future__ import annotations
 
 import re
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 _PATTERN = (
     r"(?i)(?P<sign>[+-]?)P(?:(?P<days>[+-]?\d+)D)?"
@@ -29,3 +29,19 @@ def parse_iso_duration_ms(text: str) -> int | None:
         return (-duration if match["sign"] == "-" else duration) // timedelta(milliseconds=1)
     except OverflowError:
         return None
+
+
+def parse_iso_datetime_ms(text: str) -> int | None:
+    """Parse an ISO 8601 date, with an optional time and zone.
+
+    Args:
+        text: The time, such as `2025-03-01T14:30:00`. The default zone is UTC.
+
+    Returns:
+        Epoch milliseconds, which may be negative, or None if the text is invalid.
+    """
+    try:
+        parsed = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return (parsed.replace(tzinfo=parsed.tzinfo or UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)

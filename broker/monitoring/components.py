@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache
@@ -123,6 +123,7 @@ class MonitoredComponents:
     """Returns None until the coordinators have started."""
     get_forwarder: Callable[[], RequestForwarder | None] = lambda: None
     """Returns the sender of the console's Kafka requests. Call it only while the broker is running."""
+    audit: AuditLog = field(default_factory=lambda: AuditLog(time.monotonic_ns))
     describe_unavailability: Callable[[], str] = str
     """Returns why the running broker cannot serve clients, or an empty string."""
     security: MonitoredSecurity | None = None

@@ -10,7 +10,7 @@ import json
 import logging
 import re
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from odradek.broker.security.acl import Permission
@@ -56,6 +56,7 @@ class AuditLog:
         successful_logins: Counts by (listener, mechanism, whether it was a re-authentication).
         failed_logins: Counts with the same keys.
         denials: Counts by permission.
+        console_actions: Counts by (action, whether it succeeded).
         suppressed_count: Number of events that the rate limit kept out of the log.
         recent_denials: The latest denials, oldest first.
         recent_failed_logins: The latest failed logins, oldest first.
@@ -65,6 +66,7 @@ class AuditLog:
         self.successful_logins: Counter[tuple[str, str, bool]] = Counter()
         self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
         self.denials: Counter[Permission] = Counter()
+        self.console_actions: Counter[tuple[str, bool]] = Counter()
         self.suppressed_count = 0
         self.recent_denials: deque[Denial] = deque(maxlen=MAX_RECENT_EVENTS)
         self.recent_failed_logins: deque[FailedLogin] = deque(maxlen=MAX_RECENT_EVENTS)
@@ -148,6 +150,24 @@ class AuditLog:
                 resource=name,
                 api="HTTP" if api_key < 0 else ApiKey(api_key).name,
             )
+
+    def record_console_action(
+        self, action: str, *, principal: str, host: str, error: str, details: Mapping[str, str]
+    ) -> None:
+        """Record a Kafka request that a console form has sent.
+
+        Args:
+            action: The name of the action. It is a metric label, so it must not be client input.
+            principal: The user.
+            host: The user's IP address.
+            error: The name of the response's error code, which is NONE on success, or NO_RESPONSE.
+            details: Fields that identify the resource and the change. They must not contain record contents.
+        """
+        has_succeeded = error == "NONE"
+        self.console_actions[action, has_succeeded] += 1
+        event = "console action succeeded" if has_succeeded else "console action failed"
+        fields = {**details} if has_succeeded else {**details, "error": error}
+        self._log(logging.INFO, event, action=action, principal=principal, host=host, **fields)
 
     def _log(self, level: int, event: str, **fields: str) -> None:
         if self._admit(level, event):

@@ -291,6 +291,7 @@ class Broker:
             client_quotas=network.quotas.clients,
             connection_quotas=network.quotas.connections,
             get_coordinators=lambda: self._coordinators,
+            audit=runtime.audit,
             get_forwarder=self._get_forwarder,
             security=security,
             describe_unavailability=self._mode.describe_unavailability,

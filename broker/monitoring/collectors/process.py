@@ -17,6 +17,7 @@ from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, Sample, histogram_source, scalar_source
+from odradek.broker.security.audit import AuditLog
 
 
 def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManager) -> Iterator[AnySource]:
@@ -38,6 +39,17 @@ def process_sources(loop_monitor: EventLoopMonitor, durability: DurabilityManage
     yield scalar_source(custom.PAGE_CACHE_BUDGET, lambda: durability.page_cache.default_budget_bytes)
     yield MetricSource(jmx.DISK_READ_BYTES, lambda: _io_counter_samples("read_bytes"))
     yield MetricSource(jmx.DISK_WRITE_BYTES, lambda: _io_counter_samples("write_bytes"))
+
+
+def console_action_source(audit: AuditLog) -> AnySource:
+    """Return the source for the number of console actions."""
+    return MetricSource(
+        custom.CONSOLE_ACTIONS,
+        lambda: [
+            ((action, "success" if has_succeeded else "failure"), count)
+            for (action, has_succeeded), count in audit.console_actions.items()
+        ],
+    )
 
 
 def _io_counter_samples(name: str) -> Iterable[Sample]:

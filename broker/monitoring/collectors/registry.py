@@ -9,7 +9,7 @@ from odradek.broker.monitoring.collectors.log_dirs import log_dir_sources
 from odradek.broker.monitoring.collectors.metadata import controller_sources, topic_sources
 from odradek.broker.monitoring.collectors.network import client_sources, request_sources
 from odradek.broker.monitoring.collectors.partitions import delivery_sources, partition_sources
-from odradek.broker.monitoring.collectors.process import process_sources
+from odradek.broker.monitoring.collectors.process import console_action_source, process_sources
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.metrics.catalog import jmx
@@ -37,6 +37,7 @@ def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> 
     yield from lag_sources(lag_monitor)
     yield from controller_sources(components)
     yield from process_sources(components.loop_monitor, components.durability)
+    yield console_action_source(components.audit)
     if components.security is not None:
         from odradek.broker.monitoring.collectors.security import security_sources
 

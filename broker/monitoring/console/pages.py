@@ -10,6 +10,10 @@ import os.path
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES, resources
+from odradek.broker.monitoring.console.actions.offsets import reset_offsets
+from odradek.broker.monitoring.console.actions.produce import produce_record
+from odradek.broker.monitoring.console.actions.settings import edit_settings
+from odradek.broker.monitoring.console.actions.topics import create_topic, delete_topic
 from odradek.broker.monitoring.console.client import ConsoleClient
 from odradek.broker.monitoring.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
@@ -55,7 +59,13 @@ class ConsolePages:
             "/status.json": self._read_overview_page,
             **resources.PAGES,
         }
-        self._forms: dict[str, PageHandler] = {}  # these also accept POST
+        self._forms: dict[str, PageHandler] = {  # these also accept POST
+            "/new-topic": create_topic,
+            "/topics/*/delete": delete_topic,
+            "/topics/*/produce": produce_record,
+            "/topics/*/settings": edit_settings,
+            "/groups/*/reset-offsets": reset_offsets,
+        }
 
     async def serve(self, request: HttpRequest) -> HttpResponse:
         """Like `handle`, but show a browser an HttpError as a page."""

@@ -14,6 +14,10 @@ from odradek.broker.monitoring.http.server import HttpError, HttpRequest, is_loo
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 
 FORBIDDEN = "403 Forbidden"
+NO_DATA_ACCESS_REASON = (
+    "Record contents and actions are turned off. By default they need a login, or a direct connection to an HTTP "
+    "listener that is bound to a loopback address. The broker setting odradek.http.data.access changes this."
+)
 PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 
 
@@ -48,12 +52,7 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
 def require_data_access(request: HttpRequest) -> None:
     """Raise HttpError (403) unless the request's user may see record contents and use actions."""
     if not request.user.has_data_access:
-        raise HttpError(
-            FORBIDDEN,
-            "Record contents and actions are turned off. By default they need a login, or a direct connection to an "
-            "HTTP listener that is bound to a loopback address. The broker setting odradek.http.data.access changes "
-            "this.",
-        )
+        raise HttpError(FORBIDDEN, NO_DATA_ACCESS_REASON)
 
 
 def _parse_host_name(url: str) -> str:

@@ -11,7 +11,6 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
@@ -41,7 +40,7 @@ from odradek.broker.tools.client.offsets import (
     list_offsets,
     start_offsets,
 )
-from odradek.config.durations import parse_iso_duration_ms
+from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.errors import ErrorCode
 
@@ -222,15 +221,10 @@ def _option_name(name: str) -> str:
 
 def parse_datetime_ms(text: str) -> int:
     """Parse an ISO 8601 date and time (UTC by default) to epoch milliseconds, or raise CommandError."""
-    try:
-        parsed = datetime.fromisoformat(text)
-    except ValueError:
-        parsed = None
-    if parsed is None or "T" not in text:
+    time_ms = parse_iso_datetime_ms(text)
+    if time_ms is None or "T" not in text:
         raise CommandError(f"Invalid date {text[:80]!r}: expected YYYY-MM-DDTHH:mm:ss.SSS, optionally with a time zone")
-    if parsed.tzinfo is None:
-        parsed = parsed.replace(tzinfo=UTC)
-    return (parsed - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
+    return time_ms
 
 
 def parse_duration_ms(text: str) -> int:

@@ -25,7 +25,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from struct import unpack_from
 from typing import NamedTuple
 
 from odradek.broker.tools.client.client import ClusterClient
@@ -47,11 +46,8 @@ from odradek.protocol.messages.produce import (
     TopicProduceData,
 )
 from odradek.protocol.records.builder import build_batch, build_key_value_batch
+from odradek.protocol.records.partitioner import partition_for_key
 
-MURMUR2_SEED = 0x9747B28C
-MURMUR2_MULTIPLIER = 0x5BD1E995
-UINT32_MASK = 0xFFFFFFFF
-POSITIVE_MASK = 0x7FFFFFFF
 KEY_CACHE_SIZE = 8192
 
 Headers = Sequence[tuple[str, bytes | None]]
@@ -69,24 +65,7 @@ SEQUENCE_ERRORS = frozenset(
 )
 
 
-@lru_cache(KEY_CACHE_SIZE)
-def partition_for_key(key: bytes, partition_count: int) -> int:
-    """Return the same partition for a key as Kafka's BuiltInPartitioner."""
-    return (murmur2(key) & POSITIVE_MASK) % partition_count if partition_count > 1 else 0
-
-
-def murmur2(data: bytes) -> int:
-    """Return the unsigned 32-bit MurmurHash2 of the data. Mirrors Kafka's Utils.murmur2."""
-    size = len(data)
-    aligned_size = size & ~3
-    value = MURMUR2_SEED ^ size
-    for block in unpack_from(f"<{size >> 2}I", data):
-        block = block * MURMUR2_MULTIPLIER & UINT32_MASK
-        value = value * MURMUR2_MULTIPLIER & UINT32_MASK ^ (block ^ block >> 24) * MURMUR2_MULTIPLIER & UINT32_MASK
-    if size > aligned_size:
-        value = (value ^ int.from_bytes(data[aligned_size:], "little")) * MURMUR2_MULTIPLIER & UINT32_MASK
-    value = (value ^ value >> 13) * MURMUR2_MULTIPLIER & UINT32_MASK
-    return value ^ value >> 15
+_cached_partition_for_key = lru_cache(KEY_CACHE_SIZE)(partition_for_key)
 
 
 class TopicProducerConfig(NamedTuple):
@@ -239,7 +218,7 @@ class TopicProducer:
         if size > self._config.max_request_size_bytes:
             self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size")
             return
-        partition = self._sticky_partition if key is None else partition_for_key(key, self._partition_count)
+        partition = self._sticky_partition if key is None else _cached_partition_for_key(key, self._partition_count)
         batch = self._open_batches.get(partition)
         if batch is not None and batch.estimated_size_bytes + size > self._config.batch_size_bytes:
             self._close_batch(batch)

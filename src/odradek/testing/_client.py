@@ -14,11 +14,12 @@ from odradek.broker.tools.client.consumer import READ_COMMITTED, READ_UNCOMMITTE
 from odradek.broker.tools.client.errors import ClientError, format_error_code, is_retriable, raise_for_error
 from odradek.broker.tools.client.groups import fetch_committed_offsets
 from odradek.broker.tools.client.offsets import EARLIEST, LATEST, list_offsets
-from odradek.broker.tools.client.producer import ACKS_ALL, partition_for_key
+from odradek.broker.tools.client.producer import ACKS_ALL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_topics import CreatableTopic, CreatableTopicConfig, CreateTopicsRequest
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.partitioner import partition_for_key
 from odradek.testing._messages import HELPER_CLIENT_ID, POLL_INTERVAL_S, BrokerFailed
 from odradek.testing.records import Record, Topic, format_config
 

@@ -341,6 +341,9 @@ CONNECTION_THROTTLE_SECONDS = _metric(
     ("listener", "cause"),
 )
 
+CONSOLE_ACTIONS = _metric(
+    "odradek_console_actions", MetricType.COUNTER, "Actions submitted in the console", ("action", "result")
+)
 SCRAPE_SECONDS = _metric("odradek_metrics_scrape_seconds", MetricType.HISTOGRAM, "Duration of metrics scrapes")
 SCRAPE_BUSY_SECONDS = _metric(
     "odradek_metrics_scrape_busy_seconds", MetricType.COUNTER, "Total event loop time spent on scrapes"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.tools.client.producer import murmur2, partition_for_key
+from odradek.protocol.records.partitioner import murmur2, partition_for_key
 
 
 # Expected values are from Java's Utils.murmur2, as signed integers.

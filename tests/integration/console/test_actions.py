@@ -1,0 +1,151 @@
+"""The console's forms in a browser: unsecured, as a restricted user, and on a cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from urllib.parse import quote
+
+from playwright.sync_api import Page, expect
+
+from odradek.broker.security import acl
+from tests.integration.console.deployments import Deployment
+from tests.support import batches
+from tests.support.raw_client import RawClient, eventually
+
+MARKUP = "</textarea><img src=x onerror=alert(1)>\"'&/?#"
+TOPIC_PERMISSIONS = (acl.TOPIC_CREATE, acl.TOPIC_DELETE, acl.TOPIC_READ, acl.TOPIC_WRITE, acl.TOPIC_ALTER_CONFIGS)
+
+
+def submit(page: Page, button: str, **fields: str) -> None:
+    """Fill in fields by name, press a button and wait for the next page."""
+    for name, value in fields.items():
+        control = page.locator(f"#{name}")
+        (control.select_option if page.locator(f"select#{name}").count() else control.fill)(value)
+    with page.expect_navigation():
+        page.get_by_role("button", name=button).click()
+
+
+def test_create_configure_produce_and_delete(deployment: Deployment, user_page: Page) -> None:
+    page, topic = user_page, "actions-lifecycle"
+    deployment.allow(topic, *TOPIC_PERMISSIONS)
+
+    page.goto("/new-topic")
+    submit(page, "Create topic", name=topic, partitions="2", settings="retention.ms=soon")
+    expect(page.get_by_role("alert")).to_contain_text("INVALID_CONFIG")
+    expect(page.get_by_label("Partitions")).to_have_value("2")
+    submit(page, "Create topic", settings="retention.ms=1209600000\nsegment.ms=60000")
+    expect(page).to_have_url(f"/topics/{topic}")
+
+    page.get_by_role("link", name="Settings", exact=True).click()
+    expect(page.locator("#overrides li")).to_have_count(2)
+    page.get_by_role("link", name="Edit retention.ms").click()
+    submit(page, "Save", value="-1")
+    expect(page.get_by_role("status").first).to_contain_text("retention.ms is now -1")
+    page.get_by_role("link", name="Edit retention.ms").click()
+    submit(page, "Revert")
+    expect(page.get_by_role("alert")).to_contain_text("retention.ms=604800000 deletes data")
+    submit(page, "Change and delete data")
+    expect(page.locator("#overrides li")).to_have_count(1)
+
+    page.get_by_role("link", name="Produce", exact=True).click()
+    submit(page, "Produce record", key="k", value=f"\n{MARKUP}\n", headers="trace: a:b", partition="2")
+    expect(page.get_by_label("Partition", exact=True)).to_have_attribute("aria-invalid", "true")
+    submit(page, "Produce record", partition="0", timestamp="2025-03-01 14:30:00")
+    expect(page.get_by_role("link", name="View the record")).to_have_attribute("href", re.compile("offset=0$"))
+    page.get_by_label("Tombstone").check()
+    submit(page, "Produce record", key="00 ff", key_format="hex", partition="1")
+    with deployment.connect() as client:
+        (first,), (second,) = (batches.parse(client.fetch_all(topic, index))[0].records() for index in (0, 1))
+    assert (first.key, first.value, first.timestamp) == (b"k", f"\n{MARKUP}\n".encode(), 1740839400000)
+    assert (list(first.headers), second.key, second.value) == ([(b"trace", b"a:b")], b"\0\xff", None)
+
+    page.get_by_role("link", name="Delete", exact=True).click()
+    submit(page, "Delete topic", confirmation="other")
+    expect(page.get_by_role("alert")).to_contain_text("does not match")
+    submit(page, "Delete topic", confirmation=topic)
+    expect(page).to_have_url("/topics")
+    with deployment.connect() as client:
+        assert topic not in client.topic_names()
+    principal = "User:alice" if deployment.is_secured else "User:ANONYMOUS"
+    node = deployment.nodes[0]
+    assert f"succeeded action=delete_topic principal={principal} host=127.0.0.1 topic={topic}" in node.log_text()
+    assert 'odradek_console_actions_total{action="create_topic",result="failure"}' in node.http_get("/metrics")
+
+
+@contextmanager
+def active_member(client: RawClient, api: str, group: str, topic: str) -> Iterator[None]:
+    """Keep a member in a consumer group or share group."""
+    fields = {"group_id": group, "member_id": "member"}
+    joining = {"rebalance_timeout_ms": 60_000, "topic_partitions": []} if api.startswith("consumer") else {}
+    eventually(
+        lambda: (
+            not client.request(api, 1, member_epoch=0, subscribed_topic_names=[topic], **fields, **joining).error_code
+        )
+    )
+    yield
+    assert not client.request(api, 1, member_epoch=-1, **fields).error_code
+
+
+def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> None:
+    page, topic = user_page, "actions-reset"
+    deployment.allow(topic, acl.TOPIC_READ, acl.GROUP_READ)
+
+    def preview(column: int, **fields: str) -> list[str]:
+        submit(page, "Preview", **fields)
+        return page.locator(f"#preview tbody td:nth-of-type({column})").all_inner_texts()
+
+    with deployment.connect() as client:
+        client.create_topic(topic, 2)
+        for partition in (0, 1):
+            for timestamp in (1000, 2000, 3000):
+                client.append(topic, batches.build([batches.Record(timestamp=timestamp)]), partition)
+        for end, api in enumerate(("consumer_group_heartbeat", "share_group_heartbeat"), start=3):
+            group = f"{topic}-{api}{MARKUP}"
+            path = f"/groups/{quote(group, safe='')}"
+            with active_member(client, api, group, topic):
+                page.goto(f"{path}/reset-offsets?topic={topic}")
+                expect(page.locator("#active")).to_be_visible()
+                assert preview(2, strategy="time", value="2000") == ["1", "1"]
+                assert preview(2, strategy="earliest") == ["0", "0"]
+                assert preview(2, strategy="offset", value="99") == [str(end), "3"]
+                assert preview(2, strategy="latest") == [str(end), "3"]
+                submit(page, "Apply")
+                expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
+            client.append(topic, batches.from_values("after the preview"))
+            submit(page, "Apply")
+            expect(page).to_have_url(deployment.url + path)
+            page.goto(f"{path}/reset-offsets")
+            assert preview(1, strategy="shift", value="-1") == [str(end), "3"]
+            assert preview(2, topic=topic, partitions="1") == ["2"]
+
+
+def test_denied_actions_are_explained_and_rejected(deployment: Deployment, user_page: Page) -> None:
+    page, topic = user_page, "actions-denied"
+    deployment.allow(topic, acl.TOPIC_DESCRIBE, acl.TOPIC_DESCRIBE_CONFIGS)
+    with deployment.connect() as client:
+        topic_id = client.create_topic(topic, 2)
+        client.create_topic("actions-hidden")
+    forms = {
+        "settings": {"setting": "segment.ms", "value": "5000"},
+        "produce": {"partition": "1"},
+        "delete": {"confirmation": topic, "topic_id": topic_id.hex()},
+    }
+    for action, form in forms.items():
+        path = f"/topics/{topic}/{action}"
+        assert page.request.post(path, form=form, headers={"Origin": "http://127.0.0.1:1"}).status == 403
+        page.goto(path)
+        expect(page.locator("#denial")).to_have_count(int(deployment.is_secured))
+        response = page.request.post(path, form=form, headers={"Origin": deployment.url}, max_redirects=0)
+        assert response.status == (422 if deployment.is_secured else 303)
+        assert ("TOPIC_AUTHORIZATION_FAILED" in response.text()) == deployment.is_secured
+        assert page.request.get(f"/topics/actions-hidden/{action}").status == (404 if deployment.is_secured else 200)
+
+
+def test_another_local_port_cannot_submit_a_form(unsecured_node: Deployment, page: Page) -> None:
+    form = f'<form method="post" action="{unsecured_node.url}/new-topic"><input name="name" value="forged"><button>Go'
+    page.route("http://127.0.0.1:8080/", lambda route: route.fulfill(content_type="text/html", body=form))
+    page.goto("http://127.0.0.1:8080/")
+    submit(page, "Go")
+    expect(page.locator("body")).to_contain_text("not submitted from a page of this console")
