@@ -161,6 +161,7 @@ class RemoteLogReader:
         max_offset: int,
         min_one_batch: bool,
         include_aborted: bool,
+        include_pending: bool = False,
         is_first_partition: bool = True,
         last_offset: int | None = None,
     ) -> RemoteSlice:
@@ -173,6 +174,7 @@ class RemoteLogReader:
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
             include_aborted: Whether to list the aborted transactions.
+            include_pending: Whether to return batches that are not due as well.
             is_first_partition: Whether this is the first remote read of its fetch. Only that may fill the queue.
             last_offset: If set, the read ends with the first batch that reaches this offset.
 
@@ -208,7 +210,8 @@ class RemoteLogReader:
             self._read_ahead(demand, index, number, read_ahead_bytes)
             return RemoteSlice()
         table = chunk.table
-        max_timestamp = None if log.delivery is None else self._now_ms() - log.config.delivery_clock_uncertainty_ms
+        hides_pending = log.delivery is not None and not include_pending
+        max_timestamp = self._now_ms() - log.config.delivery_clock_uncertainty_ms if hides_pending else None
         batches = table.select(
             offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch, max_timestamp=max_timestamp
         )

@@ -29,6 +29,9 @@ FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
 FIRST_VERSION_WITHOUT_REPLICA_ID: Final = 15
 FIRST_VERSION_WITH_NODE_ENDPOINTS: Final = 16
 
+DEBUGGING_REPLICA_ID: Final = -2
+"""Identifies a debugging tool in Fetch and ListOffsets. Kafka's DEBUGGING_REPLICA_ID."""
+
 _pack_int32: Final = Struct(">i").pack
 _pack_prefix_v4: Final = Struct(">ii").pack  # correlation id, throttle time
 _pack_prefix_v7: Final = Struct(">iihi").pack  # adds error code and session id
@@ -67,6 +70,7 @@ class FetchParams:
 
     __slots__ = (
         "forgotten",
+        "is_debugging",
         "is_from_follower",
         "isolation_level",
         "max_bytes",
@@ -79,7 +83,9 @@ class FetchParams:
     )
 
     def __init__(self, reader: Reader, version: int) -> None:
-        self.is_from_follower = version < FIRST_VERSION_WITHOUT_REPLICA_ID and reader.int32() >= 0
+        replica_id = reader.int32() if version < FIRST_VERSION_WITHOUT_REPLICA_ID else -1
+        self.is_from_follower = replica_id >= 0
+        self.is_debugging = replica_id == DEBUGGING_REPLICA_ID
         self.max_wait_ms = reader.int32()
         self.min_bytes = reader.int32()
         self.max_bytes = reader.int32()
@@ -191,6 +197,7 @@ def decode_fetch_request(
         message = decode(FetchRequest, version, frame, position, max_elements)  # only replicas send tags
         if version >= FIRST_VERSION_WITHOUT_REPLICA_ID:
             request.is_from_follower = message.replica_state.replica_id >= 0
+            request.is_debugging = message.replica_state.replica_id == DEBUGGING_REPLICA_ID
     return request
 
 

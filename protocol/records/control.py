@@ -3,7 +3,7 @@
 A control record's key is an int16 version and an int16 type. Readers skip unknown types.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
@@ -93,6 +93,40 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
             raise InvalidBatch(f"transaction marker has invalid version {version}")
         return EndTxnMarker(ControlRecordType(record_type), coordinator_epoch)
     return None
+
+
+class AbortedBatchTracker:
+    """Identifies the aborted batches in one partition of a Fetch response. Mirrors Kafka's CompletedFetch.
+
+    Args:
+        aborted_transactions: The response's (producer ID, first offset) pairs.
+    """
+
+    def __init__(self, aborted_transactions: Iterable[tuple[int, int]]) -> None:
+        self._upcoming = sorted(((offset, producer_id) for producer_id, offset in aborted_transactions), reverse=True)
+        self._aborted_producer_ids: set[int] = set()
+
+    def is_aborted(self, buffer: Buffer, position: int, header: BatchHeader) -> bool:
+        """Return whether a batch holds data of an aborted transaction. Call this for each batch, in offset order.
+
+        Args:
+            buffer: Data that contains the batch.
+            position: Position of the batch in `buffer`.
+            header: The batch's parsed header.
+
+        Raises:
+            RecordsError: A control batch is malformed.
+        """
+        while self._upcoming and self._upcoming[-1][0] <= header.last_offset:
+            self._aborted_producer_ids.add(self._upcoming.pop()[1])
+        if header.producer_id not in self._aborted_producer_ids:
+            return False
+        if not header.is_control:
+            return header.is_transactional
+        records = iter_records(buffer, position, header)
+        if any(parse_control_type(record.key) == ControlRecordType.ABORT for record in records):
+            self._aborted_producer_ids.remove(header.producer_id)
+        return False
 
 
 def build_marker(

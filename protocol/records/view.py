@@ -63,11 +63,12 @@ class RecordView:
         """Return a copy of the value."""
         return _copy_field(self.data, self._value_start, self._value_end)
 
-    def headers(self, validate_only: bool = False) -> Headers:
+    def headers(self, validate_only: bool = False, max_count: int = -1) -> Headers:
         """Decode the headers.
 
         Args:
             validate_only: Return no headers. A header of two bytes would otherwise take 70 bytes of memory.
+            max_count: Stop after this many headers, without validating the rest. -1 means no limit.
 
         Raises:
             InvalidBatch: The headers are malformed or do not exactly fill the rest of the record.
@@ -84,6 +85,8 @@ class RecordView:
                     raise InvalidBatch("record header has no key")
                 start, position = _locate_field(data, name_end, end)
                 if not validate_only:
+                    if len(headers) == max_count:
+                        return tuple(headers)
                     name = data[int(name_start) : int(name_end)].decode("utf-8", "surrogateescape")
                     headers.append((name, _copy_field(data, start, position)))
         except IndexError:

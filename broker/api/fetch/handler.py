@@ -19,6 +19,9 @@
 - A consumer needs READ on each topic. A session remembers the allowed partitions until the ACLs change. Unlike in
   Kafka, a change also applies to a fetch that is delayed.
 - A request with a replica id needs CLUSTER_ACTION instead, and never gets records, because there are no followers.
+- The console reads with the debugging replica id (-2). Unlike in Kafka, such a fetch lists the aborted transactions at
+  either isolation level. It also returns batches that are not due if the client has ALTER_CONFIGS on the topic, which
+  would allow it to disable scheduled delivery anyway.
 
 A fetch that finds less than min_bytes waits in the purgatory until one of its partitions changes or max_wait_ms
 expires.
@@ -59,7 +62,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_READ
+from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_ALTER_CONFIGS, TOPIC_READ
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import (
@@ -399,7 +402,9 @@ class _FetchReader:
         "_context",
         "_has_busy_read",
         "_has_error",
+        "_includes_aborted",
         "_is_checked_topic_allowed",
+        "_is_debugging",
         "_is_from_follower",
         "_is_read_committed",
         "_max_bytes",
@@ -427,6 +432,8 @@ class _FetchReader:
         self._api = api
         self._context = context
         self._is_read_committed = request.isolation_level == READ_COMMITTED
+        self._is_debugging = request.is_debugging
+        self._includes_aborted = self._is_read_committed or request.is_debugging
         self._is_from_follower = request.is_from_follower
         self.checked_topic: TopicKey | None = None  # the last topic that was authorized, and the decision
         self._is_checked_topic_allowed = False
@@ -556,7 +563,7 @@ class _FetchReader:
                 result.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
                 self._min_bytes = 0
                 return
-        if log.delivery is not None:
+        if log.delivery is not None and not self._may_read_pending(partition):
             self.scheduled.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
         if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file()):
@@ -571,7 +578,7 @@ class _FetchReader:
                 return
             records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
         result.region, result.size = records.region, records.size
-        if self._is_read_committed:
+        if self._includes_aborted:
             result.aborted_transactions = []
             if records.region is not None:
                 try:
@@ -591,6 +598,10 @@ class _FetchReader:
                 self._size_limited.add(cached)
                 self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
 
+    def _may_read_pending(self, partition: Partition) -> bool:
+        """Return whether this fetch may read past the delivery watermark."""
+        return self._is_debugging and self._context.is_authorized(TOPIC_ALTER_CONFIGS, partition.tp.topic, audit=False)
+
     def _read_remote(
         self, partition: Partition, offset: int, max_bytes: int, max_offset: int, result: PartitionResult
     ) -> int:
@@ -606,10 +617,11 @@ class _FetchReader:
             max_bytes=max_bytes,
             max_offset=max_offset,
             min_one_batch=not self._bytes_read,
-            include_aborted=self._is_read_committed,
+            include_aborted=self._includes_aborted,
+            include_pending=self._may_read_pending(partition),
             is_first_partition=is_first_partition,
         )
-        if self._is_read_committed:
+        if self._includes_aborted:
             result.aborted_transactions = records.aborted_transactions or []
         if records.region is not None:
             result.region, result.size = records.region, len(records.region)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
@@ -29,8 +29,8 @@ from odradek.broker.tools.client.offsets import EARLIEST, LATEST, list_offsets
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
-from odradek.protocol.records.batch import BatchHeader, TimestampType, has_valid_crc, iter_batches
-from odradek.protocol.records.control import ControlRecordType, parse_control_type
+from odradek.protocol.records.batch import TimestampType, has_valid_crc, iter_batches
+from odradek.protocol.records.control import AbortedBatchTracker
 from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.record import Record, iter_records
 
@@ -170,16 +170,15 @@ def _parse_partition_data(
 ) -> CompletedFetch:
     if partition_data.error_code or not partition_data.records:
         return CompletedFetch(partition, [], fetch_offset, partition_data.error_code)
-    batch_filter = _AbortedBatchFilter(
-        partition_data.aborted_transactions if isolation_level == READ_COMMITTED else None
-    )
+    aborted = partition_data.aborted_transactions if isolation_level == READ_COMMITTED else None
+    tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in aborted or ())
     records: list[ConsumerRecord] = []
     next_offset = fetch_offset
     try:
         for batch_position, header in iter_batches(partition_data.records):
             if not has_valid_crc(partition_data.records, batch_position, header):
                 raise RecordsError(f"CRC mismatch in batch at offset {header.base_offset}")
-            if not batch_filter.should_skip(header, partition_data.records, batch_position):
+            if not tracker.is_aborted(partition_data.records, batch_position, header) and not header.is_control:
                 timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
                 records += [
                     ConsumerRecord(partition, record, timestamp_type, epoch)
@@ -191,29 +190,6 @@ def _parse_partition_data(
         if not records:  # otherwise the next fetch starts at this batch and reports it
             raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
     return CompletedFetch(partition, records, next_offset, 0)
-
-
-class _AbortedBatchFilter:
-    """Identifies control batches and aborted batches in a fetch. Mirrors Kafka's CompletedFetch."""
-
-    def __init__(self, aborted_transactions: list[Any] | None) -> None:
-        self._aborted_transactions = sorted(aborted_transactions or (), key=lambda txn: txn.first_offset)
-        self._aborted_producer_ids: set[int] = set()
-        self._is_read_committed = aborted_transactions is not None
-
-    def should_skip(self, header: BatchHeader, data: Any, batch_position: int) -> bool:
-        """Return whether to hide a batch from the consumer. Must be called in offset order."""
-        while self._aborted_transactions and self._aborted_transactions[0].first_offset <= header.last_offset:
-            self._aborted_producer_ids.add(self._aborted_transactions.pop(0).producer_id)
-        if header.is_control:
-            if self._is_read_committed and _contains_abort_marker(iter_records(data, batch_position, header)):
-                self._aborted_producer_ids.discard(header.producer_id)
-            return True
-        return self._is_read_committed and header.is_transactional and header.producer_id in self._aborted_producer_ids
-
-
-def _contains_abort_marker(records: Iterator[Record]) -> bool:
-    return any(parse_control_type(record.key) == ControlRecordType.ABORT for record in records)
 
 
 class MembershipManager:

@@ -19,13 +19,14 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
+from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import decode_fetch_request
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, ReplicaState
 from tests.support.handlers import await_operation
-from tests.support.partition_host import PartitionHost, request_context
+from tests.support.partition_host import NOW_MS, PartitionHost, request_context
 from tests.unit.broker.api.fetch.test_delayed_fetch import fetch_partition, fetch_topic, slow_reads  # noqa: F401
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
@@ -176,3 +177,22 @@ async def test_replica_id_needs_cluster_action_instead_of_read(consumer: Secured
     )
     not_a_replica = (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1, [])
     assert summarize(await consumer.fetch(("a", 0, 0), version=version)) == [not_a_replica]
+
+
+@by_name_and_id
+@pytest.mark.parametrize(
+    ("replica_id", "rules", "expected"),
+    [
+        (-1, "allow all s", (0, 1, [])),
+        (-2, "allow read s", (0, 1, [])),
+        (-2, "allow alter_configs s", (DENIED, -1, [])),
+        (-2, "allow read s; allow alter_configs s", (0, 1, [0])),
+    ],
+)
+async def test_pending_records_need_the_debugging_replica_id_and_alter_configs(
+    consumer: SecuredConsumer, version: int, replica_id: int, rules: str, expected: tuple[int, int, list[int]]
+) -> None:
+    consumer.hosted.create("s", config=LogConfig(delivery_mode="scheduled")).append(batch(timestamp=NOW_MS + 60_000))
+    consumer.replica_id = replica_id
+    consumer.set_acls(rules)
+    assert summarize(await consumer.fetch(("s", 0, 0), version=version)) == [expected]
