@@ -41,7 +41,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
 	fuzz soak-resources soak-cluster bench-isolation bench-tools bench-kafka bench-security bench-tiered bench-cluster \
-	bench-share run-cluster test-cluster seaweedfs docs image clean
+	bench-share bench-console run-cluster test-cluster seaweedfs docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -70,6 +70,7 @@ help:
 	@echo "make bench-tiered      measure tiered storage on SeaweedFS (about 10 minutes and 12 GiB; see ARGS=--help)"
 	@echo "make bench-cluster     compare three brokers with three Kafka nodes (about 7 minutes and 30 GiB; see ARGS=--help)"
 	@echo "make bench-share       compare share groups with Apache Kafka (about 6 minutes; see ARGS=--help)"
+	@echo "make bench-console     measure console searches, page times and startup (about 3 minutes; see ARGS=--help)"
 	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
@@ -209,6 +210,9 @@ seaweedfs: $(SEAWEEDFS_STAMP)
 
 bench: setup dev
 	$(BIN)/python -m tests.bench $(ARGS)
+
+bench-console: setup dev
+	$(BIN)/python -m tests.bench.console $(ARGS)
 
 bench-isolation: setup dev
 	$(BIN)/python -m tests.bench.isolation $(ARGS)

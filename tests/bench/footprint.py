@@ -20,7 +20,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
         started = time.perf_counter()
         broker.launch()
         try:
-            _first_produce((broker.host, broker.port))
+            produce_first_record((broker.host, broker.port))
             startup_times.append(time.perf_counter() - started)
             time.sleep(IDLE_S)  # let background startup work finish
             before = broker.resident_bytes()
@@ -38,7 +38,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
     ]
 
 
-def _first_produce(address: tuple[str, int]) -> None:
+def produce_first_record(address: tuple[str, int]) -> None:
     """Connect as soon as the port is open, let the topic be auto-created, produce until it is accepted."""
     batch = batches.from_values("first", timestamp=int(time.time() * 1000))
     deadline = time.monotonic() + 30

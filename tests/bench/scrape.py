@@ -68,7 +68,7 @@ def run(directory: Path, rounds: int) -> list[Result]:
             samples["slice"].append(max(slices))
         with RawClient((broker.host, broker.port)) as client:
             for number in range(GROUPS):
-                assert _commit(client, f"group{number}", _topics())
+                assert commit_offsets(client, f"group{number}", _topics())
         for _ in range(rounds):
             _measure(broker, samples["all"], samples["all_cpu"], samples["all_series"])
     finally:
@@ -156,10 +156,10 @@ def _fill(broker: PinnedBroker) -> None:
             client.receive("produce", 9)
             client.fetch(topic, 0)
         for number in range(GROUPS):
-            eventually(lambda group=f"group{number}": _commit(client, group, _topics()[:1]))
+            eventually(lambda group=f"group{number}": commit_offsets(client, group, _topics()[:1]))
 
 
-def _commit(client: RawClient, group: str, topics: list[str]) -> bool:
+def commit_offsets(client: RawClient, group: str, topics: list[str]) -> bool:
     """Commit an offset of every partition."""
     if client.request("find_coordinator", 1, key=group, key_type=0).error_code:
         return False
