@@ -120,6 +120,13 @@ def format_timestamp(time_ms: int) -> str:
     return _utc(time_ms).strftime("%Y-%m-%d %H:%M:%S")
 
 
+def format_record_timestamp(time_ms: int) -> str:
+    """Format a record's timestamp in UTC with milliseconds. A value that is not a plausible date is shown as it is."""
+    if not 0 <= time_ms < _MAX_DISPLAYED_SECONDS * 1000:
+        return "none" if time_ms == -1 else str(time_ms)
+    return f"{format_timestamp(time_ms - time_ms % 1000)}.{time_ms % 1000:03}"
+
+
 def format_iso_timestamp(time_ms: int) -> str:
     """Format epoch milliseconds as ISO 8601."""
     return _utc(time_ms).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -29,6 +29,7 @@ from odradek.broker.monitoring.console.readers.cluster import read_cluster
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.console.readers.resources import read_inventory, read_object_store
 from odradek.broker.monitoring.console.readers.security import read_security
+from odradek.broker.monitoring.console.records.pages import RecordBrowser
 from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, render
 from odradek.broker.monitoring.console.serialization import encode_json, truncate_overview
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
@@ -53,11 +54,14 @@ class ConsolePages:
             path: HttpResponse("200 OK", content_type, _read_asset(path))
             for path, content_type in ASSET_CONTENT_TYPES.items()
         }
+        records = RecordBrowser()
         # "*" stands for a topic name or group id. A new top-level path must also be added to `lazy.PATHS`.
         self._pages: dict[str, PageHandler] = {
             "/": self._read_overview_page,
             "/status.json": self._read_overview_page,
             **resources.PAGES,
+            "/topics/*/records": records.read_list,
+            "/topics/*/record": records.read_record,
         }
         self._forms: dict[str, PageHandler] = {  # these also accept POST
             "/new-topic": create_topic,

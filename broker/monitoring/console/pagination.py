@@ -69,18 +69,21 @@ class ResultPage(NamedTuple, Generic[Row]):
     query: ListQuery
 
 
+def parse_params(query_string: str) -> dict[str, str]:
+    """Decode a URL query string, or raise HttpError (400) if it is malformed."""
+    try:
+        return dict(parse_qsl(query_string, keep_blank_values=True, strict_parsing=bool(query_string), errors="strict"))
+    except ValueError as error:  # includes invalid UTF-8
+        raise HttpError(BAD_REQUEST, "malformed query string") from error
+
+
 def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> ListQuery:
     """Parse a URL query string.
 
     Raises:
         HttpError: The query is malformed or a parameter is invalid (400).
     """
-    try:
-        params = dict(
-            parse_qsl(query_string, keep_blank_values=True, strict_parsing=bool(query_string), errors="strict")
-        )
-    except ValueError as error:  # includes invalid UTF-8
-        raise HttpError(BAD_REQUEST, "malformed query string") from error
+    params = parse_params(query_string)
     search, sort, page = (
         params.get(SEARCH_PARAM, ""),
         params.get(SORT_PARAM) or next(iter(sort_keys)),

@@ -57,6 +57,7 @@ ENVIRONMENT.filters.update(
     pluralize=formatting.pluralize,
     rate=formatting.format_rate,
     relative_to=formatting.format_relative_time,
+    record_timestamp=formatting.format_record_timestamp,
     sparkline_points=_sparkline_points,
     time_until=formatting.format_time_until,
     timestamp=formatting.format_timestamp,

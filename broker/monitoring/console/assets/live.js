@@ -1,10 +1,13 @@
 // Refreshes the page by patching the DOM in place, which preserves focus, text selection and scroll position.
 // Without JavaScript the page is a complete snapshot as of the time in its footer.
+// If an element has data-refresh-url, only it is refreshed: from that URL after data-refresh-ms, until the URL is empty.
 "use strict";
 (() => {
   const REFRESH_INTERVAL_MS = 5000;
   const pauseButton = document.getElementById("pause");
+  const region = document.querySelector("[data-refresh-url]");
   let timer = 0;
+  let isRefreshing = false;
   let isPaused = false;
 
   // Updates `node` to match `source`. Children are paired by position.
@@ -31,12 +34,18 @@
   }
 
   async function refresh() {
+    if (isRefreshing || region?.dataset.refreshUrl === "") return;
+    isRefreshing = true;
+    let delayMs = REFRESH_INTERVAL_MS;
     try {
-      const response = await fetch(location.href, { headers: { Accept: "text/html" } });
+      const response = await fetch(region?.dataset.refreshUrl ?? location.href, { headers: { Accept: "text/html" } });
       if (!response.ok) throw new Error(await response.text());
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
       document.title = page.title;
-      for (const tag of ["main", "footer"]) patch(document.querySelector(tag), page.querySelector(tag));
+      for (const selector of [region ? "[data-refresh-url]" : "main", "footer"]) {
+        patch(document.querySelector(selector), page.querySelector(selector));
+      }
+      delayMs = refreshDelayMs();
       document.documentElement.classList.remove("stale");
     } catch {
       document.documentElement.classList.add("stale");
@@ -45,15 +54,20 @@
       // Screen readers announce every write to a live region.
       if (status.textContent !== message) status.textContent = message;
     }
-    scheduleRefresh();
+    isRefreshing = false;
+    scheduleRefresh(delayMs);
   }
 
-  function scheduleRefresh() {
+  function refreshDelayMs() {
+    return Number(region?.dataset.refreshMs ?? REFRESH_INTERVAL_MS);
+  }
+
+  function scheduleRefresh(delayMs) {
     clearTimeout(timer);
-    if (!isPaused && !document.hidden) timer = setTimeout(refresh, REFRESH_INTERVAL_MS);
+    pauseButton.hidden = region?.dataset.refreshUrl === "";
+    if (!isPaused && !document.hidden) timer = setTimeout(refresh, delayMs);
   }
 
-  pauseButton.hidden = false;
   pauseButton.addEventListener("click", () => {
     isPaused = !isPaused;
     pauseButton.textContent = isPaused ? "Resume" : "Pause";
@@ -63,5 +77,5 @@
   document.addEventListener("visibilitychange", () => {
     if (!document.hidden && !isPaused) refresh();
   });
-  scheduleRefresh();
+  scheduleRefresh(refreshDelayMs());
 })();

@@ -1,0 +1,1 @@
+"""The record browser: lists, searches and shows the records of a topic."""

@@ -1,0 +1,161 @@
+"""The record browser in Chromium: unsecured and as a restricted user, on one node and on a cluster."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from playwright.sync_api import Browser, Locator, Page, expect
+
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
+from tests.integration.console.deployments import Deployment
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.broker import BrokerProcess
+from tests.support.http_client import http_get
+from tests.support.raw_client import eventually
+from tests.support.tiered import (
+    create_tiered_topic,
+    fill_segments,
+    tiered_properties,
+    wait_until_remote_only,
+)
+from tests.support.transactional_producer import RawProducer, wait_for_markers
+
+MARKUP = "</code><script>document.title='hacked'</script>"
+
+
+def rows(page: Page) -> Locator:
+    return page.locator("#records tbody tr")
+
+
+def search(page: Page, **fields: str) -> None:
+    for name in ("key", "text", "header", "partition", "offset", "time"):
+        page.fill(f"#{name}", fields.get(name, ""))
+    with page.expect_navigation():
+        page.get_by_role("button", name="Search").click()
+
+
+def test_browse_search_inspect_and_tail(deployment: Deployment, user_page: Page) -> None:
+    page, topic, now_ms = user_page, "records-orders", int(time.time() * 1000)
+    value = f'{{"note":"{MARKUP}\u202e"}}'.encode()
+    with deployment.connect() as client:
+        client.create_topic(topic, 2)
+        for partition in range(2):
+            records = [Record(b"v", b"order-%d" % n, (), now_ms - 999 + n) for n in range(partition, 80, 2)]
+            client.append(topic, batches.build(records), partition)
+        special = Record(value, MARKUP.encode(), [(b"trace", MARKUP.encode())], now_ms)
+        client.append(topic, batches.build([special, Record(None, b"order-7", (), now_ms)], codec=batches.LZ4), 1)
+        deployment.allow(topic, TOPIC_READ)
+
+        page.goto(f"/topics/{topic}/records")
+        expect(rows(page)).to_have_count(50)
+        expect(rows(page).first).to_contain_text("tombstone")
+        page.get_by_role("link", name="Older records").click()
+        expect(page.locator(".record-key")).to_have_text([f"order-{n}" for n in reversed(range(32))])
+
+        search(page, key="order-7")
+        expect(page.locator(".record-offset")).to_have_text(["41", "3"])
+        search(page, partition="0", offset="38")
+        expect(page.locator(".record-key")).to_have_text(["order-76", "order-78"])
+        search(page, time=str(now_ms - 999 + 78))
+        expect(page.locator(".record-key")).to_have_text(["order-78", "order-79", MARKUP, "order-7"])
+        search(page, time="noon")
+        expect(page.get_by_role("alert")).to_contain_text("time")
+
+        search(page, header="trace=script")
+        page.get_by_role("link", name="40", exact=True).click()
+        expect(page.locator("#value pre")).to_contain_text(f'"note": "{MARKUP}\\xe2\\x80\\xae"')
+        expect(page.locator("#record")).to_contain_text("lz4")
+        expect(page.locator("#headers td")).to_have_text(MARKUP)
+        page.locator("#value").get_by_role("link", name="Hex").click()
+        expect(page.locator("#value pre")).to_contain_text("7b 22 6e")
+        download = page.request.get(f"/topics/{topic}/record{page.get_attribute('#value .download', 'href')}")
+        assert (download.body(), download.headers["content-type"]) == (value, "application/octet-stream")
+
+        page.clock.install()
+        page.goto(f"/topics/{topic}/records?start=live&key=order-7")
+        page.fill("#text", "still typing")
+        for count in (3, 4):
+            client.append(topic, batches.build([Record(b"new", b"order-7", (), now_ms)]), count % 2)
+            page.clock.run_for(2000)
+            expect(rows(page)).to_have_count(count)
+        expect(page.locator("#text")).to_have_value("still typing")
+        expect(page.locator("#text")).to_be_focused()
+
+
+def test_transactions_are_marked(deployment: Deployment, user_page: Page) -> None:
+    topic = "records-transactions"
+    with deployment.connect() as client:
+        client.create_topic(topic)
+        first, second = (RawProducer(client, f"{topic}-{number}").init() for number in range(2))
+        first.add_partitions(topic, 0)
+        first.send(topic, "committed")
+        first.finish(commit=True)
+        wait_for_markers(client, topic)
+        for producer in (first, second):
+            producer.add_partitions(topic, 0)
+        first.send(topic, "unfinished")
+        second.send(topic, "rolled back")
+        second.finish(commit=False)
+        eventually(lambda: client.end_offset(topic) == 5)
+        client.append(topic, batches.from_values("plain"))
+    deployment.allow(topic, TOPIC_READ)
+    user_page.goto(f"/topics/{topic}/records?start=oldest")
+    expect(user_page.locator(".record-value")).to_have_text(
+        ["committed", "open transaction unfinished", "aborted rolled back", "held back plain"]
+    )
+    user_page.get_by_label("Transaction markers").check()
+    search(user_page)
+    expect(user_page.locator("#records .badge")).to_contain_text(["commit marker", "abort marker"])
+
+
+def test_permissions_and_scheduled_records(deployment: Deployment, user_page: Page) -> None:
+    page, topic, now_ms = user_page, "records-scheduled", int(time.time() * 1000)
+    with deployment.connect() as client:
+        client.create_topic(topic, 2, **{"delivery.mode": "scheduled"})
+        for partition in range(2):
+            client.append(topic, batches.from_values("due", timestamp=now_ms - 60_000), partition)
+            client.append(topic, batches.from_values("later", timestamp=now_ms + 3_600_000), partition)
+    list_url, download_url = f"/topics/{topic}/records", f"/topics/{topic}/record?partition=1&offset=1&download=value"
+    if deployment.is_secured:
+        for status, permission in ((404, TOPIC_DESCRIBE), (403, TOPIC_READ)):
+            assert [page.request.get(url).status for url in (list_url, download_url)] == [status, status]
+            deployment.allow(topic, permission)
+        page.goto(list_url)
+        expect(page.locator(".record-value")).to_have_text(["due", "due"])
+        expect(page.locator("#hidden-records")).to_contain_text("2 records")
+        assert page.request.get(download_url).status == 404
+        deployment.allow(topic, TOPIC_ALTER_CONFIGS)
+    page.goto(list_url)
+    expect(page.locator(".record-value")).to_have_text(["not yet due later"] * 2 + ["due"] * 2)
+    assert page.request.get(download_url).body() == b"later"
+
+
+def test_long_search_continues_by_itself(browser: Browser, unsecured_node: Deployment) -> None:
+    topic, filler = "records-long", batches.from_values(bytes(60 << 20), codec=batches.ZSTD)
+    with unsecured_node.connect() as client:
+        client.create_topic(topic)
+        for batch in (batches.build([Record(b"found", b"needle")]), *[filler] * 5):  # more than one request reads
+            client.append(topic, batch)
+    url = f"{unsecured_node.url}/topics/{topic}/records?key=needle"
+    with browser.new_context(java_script_enabled=False) as context:
+        page = context.new_page()
+        page.goto(url)
+        expect(page.get_by_role("link", name="Continue")).to_be_visible()
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(url)
+        expect(page.locator(".record-value")).to_have_text(["found"])
+        expect(page.locator("#scan-status")).to_contain_text("all 6 offsets")
+
+
+def test_remote_record_is_downloaded(tmp_path: Path, broker: BrokerProcess) -> None:
+    broker.properties |= tiered_properties(tmp_path / "store") | {"log.dirs": str(broker.data_directory)}
+    broker.start()
+    with broker.connect() as client:
+        create_tiered_topic(client, "tiered")
+        client.append("tiered", batches.build([Record(b"from the store", b"old", (), int(time.time() * 1000))]))
+        fill_segments(client, "tiered", 2)
+    wait_until_remote_only(broker, "tiered", 1)
+    assert "from the store" in http_get(broker.http_port, "/topics/tiered/record?partition=0&offset=0").text
