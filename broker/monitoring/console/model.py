@@ -211,9 +211,7 @@ class OffsetRow(NamedTuple):
     """The end offset visible to consumers: the high watermark, or the delivery watermark if that is lower."""
     lag: int | None
     lag_seconds: float | None = None
-    """The age of the first unconsumed record. None for a share group, and until its timestamp has been read."""
-    is_estimate: bool = False
-    """Whether another broker leads the partition, so that the age counts from when this broker first saw the record."""
+    """The age of the first unconsumed record by its timestamp. None for a share group, or if it was not read."""
     commit_time_ms: int | None = None
     client_id: str | None = None
     """The client to which the partition is assigned, if it is one of the listed members. None for a share group."""

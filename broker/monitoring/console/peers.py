@@ -23,7 +23,7 @@ from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredCompone
 from odradek.broker.monitoring.console.client import UNAVAILABLE
 from odradek.broker.monitoring.console.context import PageContext
 from odradek.broker.monitoring.console.readers.diagnosis import read_issues
-from odradek.broker.monitoring.console.readers.groups import read_group, read_groups
+from odradek.broker.monitoring.console.readers.groups import read_group, read_groups, read_record_timestamps
 from odradek.broker.monitoring.console.readers.request_errors import read_request_errors
 from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_topic
 from odradek.broker.monitoring.console.readers.retention import read_retention
@@ -31,7 +31,7 @@ from odradek.broker.monitoring.http.server import HttpError, HttpUser
 
 T = TypeVar("T")
 Reader = Callable[..., Awaitable[T]]
-"""Takes the components, the user and JSON scalars. Its return annotation tells how to decode the result."""
+"""Takes the components, the user and scalars or lists of them. Its annotations define the encoding."""
 
 READERS: dict[str, Reader[Any]] = {
     reader.__name__: reader
@@ -40,12 +40,13 @@ READERS: dict[str, Reader[Any]] = {
         read_groups,
         read_hosted_topics,
         read_issues,
+        read_record_timestamps,
         read_request_errors,
         read_retention,
         read_topic,
     )
 }
-MAX_CALL_BYTES = 16_384
+MAX_CALL_BYTES = 65_536
 TIMEOUT_S = 3.0
 """A page that asks all brokers is shown without those that take longer."""
 
@@ -110,9 +111,15 @@ def _parse_call(call: bytes) -> tuple[Reader[Any], list[object]]:
         if caller_version != __version__:
             raise HttpError(UNAVAILABLE, "the brokers run different versions of Odradek")
         hints = list(get_type_hints(READERS[name]).values())[2:-1]
-        if all(isinstance(arg, hint) for arg, hint in zip(args, hints, strict=True)):
+        if all(_has_type(arg, hint) for arg, hint in zip(args, hints, strict=True)):
             return READERS[name], args
     raise HttpError("400 Bad Request", "malformed console request")
+
+
+def _has_type(value: object, hint: Any) -> bool:
+    if get_origin(hint) is list:
+        return isinstance(value, list) and all(isinstance(item, get_args(hint)) for item in value)
+    return isinstance(value, hint)
 
 
 def decode_reply(reader: Reader[T], reply: bytes) -> T:

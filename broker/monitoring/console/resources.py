@@ -2,29 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from urllib.parse import parse_qsl
 
 from odradek.broker.metadata.image import TOPIC_RESOURCE
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
-from odradek.broker.monitoring.console.model import GroupRow, PartitionRow, SettingRow, TopicDetail, TopicRow
+from odradek.broker.monitoring.console.model import (
+    GroupDetail,
+    GroupRow,
+    OffsetRow,
+    PartitionRow,
+    SettingRow,
+    TopicDetail,
+    TopicRow,
+)
 from odradek.broker.monitoring.console.pagination import (
     BAD_REQUEST,
     GROUP_SORT_KEYS,
     KEEP_ORDER,
     TOPIC_SORT_KEYS,
+    ListQuery,
     ResultPage,
     paginate,
     parse_list_query,
+    sorted_slice,
 )
 from odradek.broker.monitoring.console.peers import read_from, read_from_all
-from odradek.broker.monitoring.console.readers.groups import find_coordinator, read_group, read_groups
+from odradek.broker.monitoring.console.readers.groups import (
+    MAX_TIMESTAMP_LOOKUPS,
+    SHARE_GROUP_TYPE,
+    find_coordinator,
+    read_group,
+    read_groups,
+    read_record_timestamps,
+)
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_topic
 from odradek.broker.monitoring.console.readers.retention import read_retention
 from odradek.broker.monitoring.console.rendering import render
 from odradek.broker.monitoring.http.server import HttpError
+from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.config.resolver import ConfigSource
 from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
@@ -206,13 +224,37 @@ async def show_group(page: PageContext) -> PageRenderers:
         detail = await read_from(page, find_coordinator(page.components, page.name), read_group, page.name)
     if detail is None:
         raise HttpError(NOT_FOUND, "group not found")
-    shown = detail._replace(broker=read_broker_summary(page.components, page.user))
+    offsets = await _add_lag_seconds(page, detail, query)
+    shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
+    return PageRenderers(
+        lambda: render("group.html", page=_paginate_offsets(offsets, query), **shown._asdict()), lambda: shown
+    )
 
-    def render_html() -> str:
-        offsets = paginate(shown.offsets, query, KEEP_ORDER, lambda row: row.topic)
-        return render("group.html", page=offsets, **shown._asdict())
 
-    return PageRenderers(render_html, lambda: shown)
+def _paginate_offsets(offsets: Sequence[OffsetRow], query: ListQuery) -> ResultPage[OffsetRow]:
+    return paginate(offsets, query, KEEP_ORDER, lambda row: row.topic)
+
+
+async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQuery) -> tuple[OffsetRow, ...]:
+    """Ask the leaders for the ages of the next records of the rows on the page, and of those with the most lag."""
+
+    def select_rows() -> list[OffsetRow]:
+        largest = sorted_slice(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
+        candidates = dict.fromkeys((*_paginate_offsets(detail.offsets, query).rows, *largest))
+        return [row for row in candidates if (row.lag or 0) > 0][:MAX_TIMESTAMP_LOOKUPS]
+
+    if detail.group.group_type == SHARE_GROUP_TYPE or not (rows := await page.run_in_executor(select_rows)):
+        return detail.offsets
+    columns = ([row.topic for row in rows], [row.partition for row in rows], [row.committed_offset for row in rows])
+    results, _ = await read_from_all(page, read_record_timestamps, *columns)
+    now_ms = page.components.clock.now_ms()
+    updated = {
+        row: row._replace(lag_seconds=max(now_ms - timestamp_ms, 0) / 1000)
+        for timestamps in results.values()
+        for row, timestamp_ms in zip(rows, timestamps, strict=True)
+        if timestamp_ms is not None
+    }
+    return tuple(await collect(updated.get(row, row) for row in detail.offsets))
 
 
 PAGES: dict[str, PageHandler] = {

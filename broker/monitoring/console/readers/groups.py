@@ -20,6 +20,7 @@ from odradek.broker.monitoring.components import Coordinators, MonitoredComponen
 from odradek.broker.monitoring.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
 from odradek.broker.monitoring.http.server import HttpError, HttpUser
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.scheduler import TimeSlice
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
@@ -40,6 +41,8 @@ MAX_ASSIGNMENT_BYTES = 16_384
 An assignment is written by a client (the group leader), so it can be very large. Parsing it blocks the event loop for
 about 0.1 ms per KiB.
 """
+MAX_TIMESTAMP_LOOKUPS = 120
+LOOKUP_TIMEOUT_S = 1.0
 SHARE_GROUP_TYPE = "share"
 LOADING_REASON = "the group coordinator is loading"
 
@@ -147,7 +150,7 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
 
     Returns:
         The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist, the user
-        may not describe it, or the coordinators have not started.
+        may not describe it, or the coordinators have not started. Partitions with a lag have no `lag_seconds` yet.
 
     Raises:
         HttpError: The group coordinator is loading or has moved (503).
@@ -184,7 +187,6 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
                 )
                 for index, offset, lag in sorted(end_offsets.compute_lags(topic, commits))
             )
-        await _add_lag_seconds(components, group_id, offsets)
     current = LagSample(
         components.clock.now_ms(),
         sum(max(row.lag or 0, 0) for row in offsets),
@@ -206,18 +208,40 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
     )
 
 
-async def _add_lag_seconds(components: MonitoredComponents, group_id: str, rows: list[OffsetRow]) -> None:
-    """Fill in the age of the first unconsumed record of the partitions that have a lag."""
-    positions = {
-        (group_id, row.topic, str(row.partition)): at async for at, row in sliced(enumerate(rows)) if (row.lag or 0) > 0
-    }
-    if not positions:
-        return
-    snapshot = await components.read_lag()
-    async for labels, seconds in sliced(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True)):
-        if (at := positions.get(labels)) is not None:
-            is_estimate = components.partitions.find((rows[at].topic, rows[at].partition)) is None
-            rows[at] = rows[at]._replace(lag_seconds=seconds, is_estimate=is_estimate)
+async def read_record_timestamps(
+    components: MonitoredComponents, user: HttpUser, topics: list[str], indexes: list[int], offsets: list[int]
+) -> list[int | None]:
+    """Look up the timestamps of up to MAX_TIMESTAMP_LOOKUPS records in the partitions of this broker.
+
+    Args:
+        components: The broker components to read.
+        user: Needs DESCRIBE on the topics.
+        topics: The topic of each record.
+        indexes: The partition of each record.
+        offsets: The offset of each record. One below the log start offset stands for the oldest record.
+
+    Returns:
+        Epoch milliseconds for each record, or None if this broker cannot read it within LOOKUP_TIMEOUT_S.
+    """
+    partitions, monotonic_ns = components.partitions, components.clock.monotonic_ns
+    timestamps = RecordTimestampCache(
+        components.executors, monotonic_ns, partitions.handle_storage_failure, components.remote_timestamps
+    )
+    lookups: list[tuple[PartitionTimestamps | None, int]] = []
+    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_TIMESTAMP_LOOKUPS):
+        partition = partitions.find((topic, index)) if user.is_authorized(TOPIC_DESCRIBE, topic) else None
+        if partition is None or offset >= partition.log.log_end_offset:
+            lookups.append((None, offset))
+        else:
+            entry, next_offset = timestamps.request_partition(partition), max(offset, partition.log.log_start_offset)
+            entry.request(next_offset)
+            lookups.append((entry, next_offset))
+    try:
+        await timestamps.end_refresh(TimeSlice(monotonic_ns).maybe_yield)
+        await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
+    finally:
+        await timestamps.close()
+    return [None if entry is None else entry.get_timestamp(offset) for entry, offset in lookups]
 
 
 async def _read_members(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os.path
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
@@ -34,6 +34,7 @@ from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 from odradek.storage.segment.snapshots import open_time_index
 
 SEGMENTS_PER_PAGE = 20
+ROWS_PER_CHUNK = 200
 MAX_INDEX_READS = 250
 """Time indexes read per request. After a restart, a segment's largest timestamp is known only from its time index."""
 
@@ -89,7 +90,7 @@ async def read_retention(
     rows = segments.combine_tiers()
     position = None if offset is None else find_segment(rows, offset)
     page_count = max(-(-len(rows) // SEGMENTS_PER_PAGE), 1)
-    page = min(page, page_count) if position is None else position // SEGMENTS_PER_PAGE + 1
+    page = min(max(page, 1), page_count) if position is None else position // SEGMENTS_PER_PAGE + 1
     shown = range((page - 1) * SEGMENTS_PER_PAGE, min(page * SEGMENTS_PER_PAGE, len(rows)))
     if shown:
         await segments.read_timestamps(rows[shown[0]].base_offset, rows[shown[-1]].base_offset)
@@ -137,16 +138,11 @@ class _SegmentList:
 
     async def describe(self) -> None:
         end_offsets = chain((each.base_offset for each in islice(self._sources, 1, None)), [self._end_offset])
-        self.local = await collect(map(_describe_local_segment, self._sources, end_offsets))
-        local_start_offset = self.local[0].base_offset
-        self.remote = await collect(
+        self.local = await _collect_rows(map(_describe_local_segment, self._sources, end_offsets))
+        local_start = self.local[0].base_offset
+        self.remote = await _collect_rows(
             SegmentRow(
-                base_offset=each.base_offset,
-                end_offset=each.end_offset,
-                size_bytes=each.size,
-                largest_timestamp_ms=each.max_timestamp,
-                is_local=each.base_offset >= local_start_offset,
-                is_remote=True,
+                each.base_offset, each.end_offset, each.size, each.max_timestamp, each.base_offset >= local_start, True
             )
             for each in self._remote_sources
             if each.end_offset > self._start_offset
@@ -195,6 +191,11 @@ class _SegmentList:
         if len(recent) > 1 and (start_ms := recent[0].largest_timestamp_ms) is not None:
             return estimate_write_rate(sum(segment.size_bytes for segment in recent[1:]), start_ms, last_ms, now_ms)
         return estimate_write_rate(self.local[-1].size_bytes, self._first_ms, last_ms, now_ms)
+
+
+async def _collect_rows(rows: Iterator[SegmentRow]) -> list[SegmentRow]:
+    chunks = await collect(iter(lambda: list(islice(rows, ROWS_PER_CHUNK)), []))
+    return list(chain.from_iterable(chunks))
 
 
 def _describe_local_segment(segment: LogSegment, end_offset: int) -> SegmentRow:

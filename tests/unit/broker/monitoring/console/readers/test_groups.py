@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -22,10 +21,10 @@ from odradek.broker.monitoring.console.readers.groups import (
     MAX_SHOWN_TOPICS,
     read_group,
     read_groups,
+    read_record_timestamps,
 )
 from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
-from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.console import StatusHarness
@@ -103,6 +102,12 @@ def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarn
     assert compute_lag(harness, "later", 1) == 3
 
 
+async def test_record_timestamps(harness: StatusHarness) -> None:
+    harness.host.manager.get("t", 0).log.increment_log_start_offset(2)
+    records = (["t", "t", "t", "unknown"], [0, 0, 0, 0], [0, 4, 10, 0])
+    assert await read_record_timestamps(harness.context, HttpUser(), *records) == [NOW_MS, NOW_MS, None, None]
+
+
 async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow, ...]:
     detail = await read_group(harness.context, HttpUser(), group_id)
     assert detail is not None
@@ -112,16 +117,13 @@ async def read_members(harness: StatusHarness, group_id: str) -> tuple[MemberRow
 async def test_classic_group_detail(harness: StatusHarness) -> None:
     assigned = serialize_assignment({"t": [1, 0]}, subscription=subscription("t"))
     harness.groups.add(classic_group("g", assignment=assigned), {"t": {1: 0, 0: 4}})
-    snapshot = LagSnapshot()
-    snapshot.partition_labels, snapshot.lag_seconds = [("g", "t", "0"), ("other", "t", "0")], [90.0, 5.0]
-    harness.context.read_lag = AsyncMock(return_value=snapshot)
     detail = await read_group(harness.context, HttpUser(), "g")
     assert detail is not None
     assert detail[:4] == (
         GroupRow("g", "classic", "Stable", 1, 2, 6),
         "range",
         (MemberRow("app-1", "i-1", "app", "/10.0.0.1", ("t: 0, 1",)),),
-        (OffsetRow("t", 0, 4, 10, 6, 90.0, False, 0, "app"), OffsetRow("t", 1, 0, 0, 0, 0.0, False, 0, "app")),
+        (OffsetRow("t", 0, 4, 10, 6, None, 0, "app"), OffsetRow("t", 1, 0, 0, 0, 0.0, 0, "app")),
     )
     assert detail.lag_history == (LagSample(NOW_MS, 6, 4),)
 
