@@ -8,7 +8,8 @@ that a group consumes.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
@@ -156,16 +157,9 @@ class LagHistory:
     def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
         """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""
         series = [history for topic, history in self.topics(group_id).items() if is_visible(topic)]
-        count = max((len(history.lags) for history in series), default=0)
-        lags, committed = [0.0] * count, [0.0] * count
-        for history in series:
-            for position, (lag, offset) in enumerate(
-                zip(history.lags, history.committed, strict=True), count - len(history.lags)
-            ):
-                lags[position] += lag
-                committed[position] += offset
-        times_ms = self._groups[group_id].times_ms[-count:] if count else ()
-        return list(map(LagSample, times_ms, map(int, lags), map(int, committed)))
+        lags, committed = _add_up(each.lags for each in series), _add_up(each.committed for each in series)
+        times_ms = self._groups[group_id].times_ms[-len(lags) :] if lags else ()
+        return list(map(LagSample, times_ms, lags, committed))
 
     async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage) -> None:
         """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
@@ -200,3 +194,8 @@ class LagHistory:
                 history.add_sample(positions, now_ms)
             await time_slice.count_item_and_maybe_yield()
         self._groups = histories
+
+
+def _add_up(columns: Iterable[Sequence[float]]) -> list[int]:
+    """Add sequences element by element, aligned at their ends."""
+    return [int(sum(values)) for values in zip_longest(*map(reversed, columns), fillvalue=0.0)][::-1]
