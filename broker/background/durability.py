@@ -75,9 +75,16 @@ class IoPlanRunner:
         self._monotonic_ns = monotonic_ns
 
     async def run(self, partition: Partition, log: PartitionLog, plan: IoPlan, latency: Histogram) -> bool:
-        """Run a plan and return whether it succeeded.
+        """Run a plan in the thread pool of its log directory.
 
-        `log` is the log that created the plan; a log directory move may replace `partition.log` in the meantime.
+        Args:
+            partition: Its log directory is failed after an I/O error, unless the log was closed or moved meanwhile.
+            log: The log that created the plan. A log directory move may replace `partition.log` in the meantime.
+            plan: The file operations.
+            latency: Receives the duration of a successful run, in seconds.
+
+        Returns:
+            Whether the plan succeeded.
         """
         path = log.path
         try:

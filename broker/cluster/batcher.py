@@ -22,7 +22,13 @@ _ERROR_CODES: dict[int, ErrorCode] = {code.value: code for code in ErrorCode}
 
 
 class PeerBatcher(Generic[K, T, R]):
-    """Combines the calls for a broker, in order, into requests that contain each key at most once."""
+    """Combines the calls for a broker, in order, into requests that contain each key at most once.
+
+    Args:
+        tasks: Runs one task for each broker that has queued calls.
+        send: Sends items to the broker with a node id, and returns their results by key. If it raises PeerUnavailable,
+            all queued calls for that broker return None.
+    """
 
     def __init__(self, tasks: TaskOwner, send: Callable[[int, dict[K, T]], Awaitable[Mapping[K, R]]]) -> None:
         self._tasks = tasks

@@ -462,7 +462,15 @@ class SharedController(Controller):
 
 
 async def load_image(database: ClusterDatabase, cluster_id: str) -> MetadataImage:
-    """Return the metadata of a cluster in which no broker runs. Blocks the event loop; may raise CorruptMetadata."""
+    """Return the metadata of a cluster in which no broker runs. Blocks the event loop while it replays the log.
+
+    Args:
+        database: The cluster's database. Its writer need not be registered.
+        cluster_id: Cluster id for the image.
+
+    Raises:
+        CorruptMetadata: The snapshot or the log is damaged, or the log has a gap.
+    """
     image = MetadataImage(cluster_id, epoch=EPOCH)
     if (stored := await database.read_metadata_snapshot()) is not None:
         image, _ = decode_snapshot(stored[1], SnapshotId(stored[0], EPOCH), cluster_id)

@@ -182,7 +182,14 @@ class ClusterDatabase:
     # --- write-ahead log ---
 
     async def commit_wal(self, sequence: int, directory: bytes, payload: bytes, objects: Sequence[NewObject]) -> None:
-        """Append the next row, counting from 1, to the writer's WAL, and register the objects that it refers to."""
+        """Append a row to the writer's WAL, and register the objects that it refers to.
+
+        Args:
+            sequence: The number of the row: 1 for the first, and then without gaps. Repeating a row has no effect.
+            directory: The result of `encode_directory`.
+            payload: The inline batches.
+            objects: The uploaded objects, in the order in which the directory numbers them.
+        """
         query = "SELECT odradek.commit_wal($1, $2, $3, $4, $5)"
         timeout_s = COMMIT_TIMEOUT_S + len(payload) / 1e6
         await self._change(self.wal_connection, query, sequence, directory, payload, objects, timeout_s=timeout_s)

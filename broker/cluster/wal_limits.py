@@ -160,7 +160,14 @@ class InlineBudget:
         self._busiest: set[Hashable] = set()
 
     def admit(self, partition: Hashable, size_bytes: int, now_s: float, *, is_forced: bool) -> bool:
-        """Count a batch, and return whether it is stored inline. It always is if `is_forced`."""
+        """Count a batch, and return whether it is stored inline.
+
+        Args:
+            partition: Identifies the batch's partition.
+            size_bytes: The size of the batch.
+            now_s: Monotonic time.
+            is_forced: Whether the batch is inline regardless of the budget, against which it still counts.
+        """
         if now_s >= self._window_end_s:
             self._start_window(now_s)
         usage = self._usage[partition] = self._usage.get(partition, 0) + size_bytes

@@ -324,7 +324,7 @@ class MetadataLog:
 
         Args:
             records: Metadata records in replay order.
-            batch: The result of `build_next_batch` for these records, if the caller has it.
+            batch: The result of `build_next_batch` for these records. None builds the batch here.
 
         Returns:
             The offset of the first record.

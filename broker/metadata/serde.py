@@ -45,7 +45,15 @@ _CONTROL_VERSION = 0
 def build_data_batch(
     records: Sequence[object], *, metadata_version: int, base_offset: int, epoch: int, timestamp_ms: int
 ) -> bytearray:
-    """Build a batch of metadata records, using the record versions that `metadata_version` requires."""
+    """Build a batch of metadata records.
+
+    Args:
+        records: The records in replay order.
+        metadata_version: Feature level that selects the record versions.
+        base_offset: Offset of the first record.
+        epoch: Leader epoch of the batch.
+        timestamp_ms: Timestamp of the records, in epoch milliseconds.
+    """
     values = [(None, encode_metadata_record(record, record_version(record, metadata_version))) for record in records]
     return build_batch(values, base_offset=base_offset, leader_epoch=epoch, timestamp=timestamp_ms)
 

@@ -108,7 +108,7 @@ def encode_snapshot(
         epoch: Leader epoch of the batches.
         last_timestamp_ms: Timestamp of the last log record that the snapshot contains.
         now_ms: Timestamp of the batches.
-        quorum: KRaft version and voters, which are written from `kraft.version` 1.
+        quorum: KRaft version and voters, which are written from `kraft.version` 1. None omits them.
 
     Returns:
         The header, data and footer batches.
@@ -134,7 +134,16 @@ def encode_snapshot(
 
 
 def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tuple[MetadataImage, QuorumRecords]:
-    """Decode a snapshot into its image and quorum records, or raise CorruptMetadata."""
+    """Decode a snapshot into its image and quorum records. CPU-intensive for large images.
+
+    Args:
+        data: The contents of a snapshot file.
+        snapshot_id: Provides the image's end offset and epoch, which the contents lack.
+        cluster_id: Cluster id for the image.
+
+    Raises:
+        CorruptMetadata: The snapshot is damaged or has no footer.
+    """
     builder = MetadataImageBuilder(MetadataImage(cluster_id))
     timestamp_ms = -1
     quorum = QuorumRecords(0, None)
@@ -264,7 +273,13 @@ def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
 
 
 def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:
-    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka."""
+    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka.
+
+    Args:
+        topic_id: The topic's 16-byte ID.
+        partition_id: The partition's index in the topic.
+        partition: Its replicas, leader and epochs.
+    """
     return PartitionRecord(
         partition_id=partition_id,
         topic_id=topic_id,

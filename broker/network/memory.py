@@ -82,6 +82,14 @@ class RequestMemory:
         """Reserve memory for a frame. If that fails and the receive buffer is full, queue the connection.
 
         Only half of a share is available before the buffer is full, so that size prefixes alone cannot exhaust it.
+
+        Args:
+            user: The connection.
+            size: Size of the frame in bytes.
+            is_buffer_full: Whether the connection has filled its receive buffer with the start of the frame.
+
+        Returns:
+            Whether the memory is reserved now.
         """
         share = self._ordinary if size <= POOLED_BUFFER_BYTES else self._oversized
         fits = share.fits(size) if is_buffer_full else share.used_bytes + size <= share.max_bytes // 2

@@ -32,9 +32,13 @@ class PageCacheLoader(Protocol):
     """Maximum number of bytes to prefetch beyond the range being read."""
 
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
-        """Load [position, position + size) of the region's file into the page cache.
+        """Load a range of a file into the page cache.
 
-        If `prefetch_end` is not 0, also advise the kernel to prefetch the file up to that position.
+        Args:
+            region: A pinned file region, which provides the descriptor and the path. The caller still owns it.
+            position: Start of the range in the file.
+            size: Length of the range in bytes.
+            prefetch_end: The file position up to which the kernel is advised to prefetch, or 0 for no advice.
 
         Raises:
             StorageFailure: The file could not be read.

@@ -110,7 +110,14 @@ class PartitionWal(Protocol[P_contra]):
         """Return whether there is capacity for another batch. Coordinators may use a reserve."""
 
     def append(self, partition: P_contra, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """Queue a copy of a batch, as it was written to the local log, for the next possible commit."""
+        """Queue a copy of a batch for the next possible commit.
+
+        Args:
+            partition: An attached partition.
+            batch: The batch as it was written to the local log. The caller may reuse the buffer afterwards.
+            base_offset: Its first offset, which must be the end offset of the partition's previous batch.
+            end_offset: The offset after its last record.
+        """
 
 
 class DurabilityBarrier:
@@ -347,7 +354,13 @@ class PartitionDurability(Generic[P_contra]):
         return offset if self._flush_barrier is None else min(offset, self._flush_barrier.first_held_offset)
 
     def on_append(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """Start any direct write, flush or commit that an append requires."""
+        """Start any direct write, flush or commit that an append requires.
+
+        Args:
+            batch: The batch as it was written to the log.
+            base_offset: Its first offset.
+            end_offset: The offset after its last record.
+        """
         self.hold_until_written(base_offset, end_offset)
         if self._log.direct_writes.has_unwritten:
             self._schedule_direct_write(base_offset, end_offset)

@@ -77,7 +77,7 @@ class PartitionOwnership(Protocol):
         Args:
             tp: The offline partition.
             offset: The new log start offset.
-            timeout_s: Maximum time to wait for the partition to open.
+            timeout_s: Maximum time to wait for the commit. The partition is opened afterwards.
 
         Returns:
             Whether `offset` has become the log start offset in time.

@@ -55,6 +55,15 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
 
     The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when the
     disk falls behind.
+
+    Args:
+        partitions: The hosted partitions.
+        tp: The partition to append to.
+        marker: The producer and the outcome of its transaction.
+
+    Raises:
+        PartitionError: The partition is unknown, offline or not led by this broker.
+        StorageError: The marker has an outdated epoch, or the write failed.
     """
     partition = await get_writable_partition(partitions, tp)
     end_offset = partition.append_marker(marker).last_offset + 1

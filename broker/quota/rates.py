@@ -154,7 +154,13 @@ class TokenBucket:
         return self._tokens
 
     def record(self, amount: float, quota: float, now_ms: int) -> None:
-        """Consume `amount` tokens."""
+        """Refill the bucket and consume tokens, even if the balance becomes negative.
+
+        Args:
+            amount: The number of tokens. A negative amount returns tokens, up to the capacity.
+            quota: The refill rate in tokens per second.
+            now_ms: The current time, on the clock that was passed to the constructor.
+        """
         self._tokens = min(self._capacity(quota), self.tokens(quota, now_ms) - amount)
 
     def throttle_ms(self, quota: float, now_ms: int) -> int:

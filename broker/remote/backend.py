@@ -56,7 +56,13 @@ class Backend(Protocol):
         """Return an object, or None if it is larger than `max_bytes`."""
 
     async def get_range(self, key: str, position: int, size: int) -> memoryview:
-        """Return the part of a non-empty byte range that the object contains."""
+        """Return the part of a byte range that the object contains, which may be empty.
+
+        Args:
+            key: The object's key, relative to the prefix.
+            position: Start of the range in the object.
+            size: Length of the range in bytes. It must not be 0.
+        """
 
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete the objects that exist. After RemoteObjectMissing, only some of them may have been deleted."""

@@ -180,7 +180,17 @@ class CacheDisks:
         return file
 
     async def read(self, log_dir: LogDir, region: FileRegion, check: Callable[[memoryview], None] | None) -> bytes:
-        """Read a region of a cache file and `check` it in the same thread, or raise OSError or StorageFailure."""
+        """Read a region of a cache file in an executor.
+
+        Args:
+            log_dir: The directory that holds the file.
+            region: The bytes to read. The caller still owns it.
+            check: Verifies the data in the same thread; its exceptions propagate. None skips the verification.
+
+        Raises:
+            OSError: The read failed.
+            StorageFailure: The file is truncated, or the disk is not responding.
+        """
 
         def read() -> bytes:
             data = region.read()
@@ -331,7 +341,15 @@ class ChunkCache:
     async def add(
         self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage
     ) -> None:
-        """Store and lease a verified chunk that is not cached. The caller must then release the reservation."""
+        """Store and lease a verified chunk that is not cached. If no disk accepts it, it stays in memory.
+
+        Args:
+            index: The segment's index.
+            number: The chunk's number in the index.
+            table: The chunk's batches.
+            data: Its content, which must not be modified afterwards.
+            reservation: The result of `try_reserve`, which the caller must release afterwards.
+        """
         content: File | memoryview = data
         log_dir = None
         if reservation.files:

@@ -58,7 +58,14 @@ class ReadErrorReporter:
         self._next_log_s: dict[int, float] = {}  # by log level
 
     def on_failure(self, partition: Partition, segment: RemoteSegment, number: int, error: RemoteStorageError) -> None:
-        """Report that the index or a chunk of a readable segment could not be downloaded or verified."""
+        """Report that the index or a chunk of a readable segment could not be downloaded or verified.
+
+        Args:
+            partition: The segment's partition.
+            segment: The segment.
+            number: The chunk's number in the index, or -1 for the index itself.
+            error: The failure. Only RemoteObjectMissing and CorruptRemoteObject count as damage.
+        """
         key = (segment.partition, segment.base_offset)
         if isinstance(error, (RemoteObjectMissing, CorruptRemoteObject)):
             self._record(key, str(error), partial(is_readable, partition, segment)).chunk_numbers.add(number)

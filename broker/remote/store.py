@@ -164,7 +164,16 @@ class ObjectStore:
                 self._large_uploads.release()
 
     async def get(self, key: str, *, max_bytes: int = MAX_GET_BYTES) -> bytes:
-        """Return a whole small object, or raise RemoteObjectMissing, or CorruptRemoteObject if it is too large."""
+        """Return a whole small object.
+
+        Args:
+            key: The object's key, relative to the prefix.
+            max_bytes: The largest size that is accepted.
+
+        Raises:
+            RemoteObjectMissing: The object does not exist.
+            CorruptRemoteObject: It is larger than `max_bytes`.
+        """
         async with self._request(f"read {key} from", can_be_missing=True):
             data = await self._backend.get(key, max_bytes)
         if data is None:
@@ -172,7 +181,12 @@ class ObjectStore:
         return data
 
     async def get_range(self, location: ObjectRange) -> memoryview:
-        """Return exactly the bytes at `location`, or raise RemoteObjectMissing or CorruptRemoteObject."""
+        """Return exactly the bytes at `location`. An empty range needs no request.
+
+        Raises:
+            RemoteObjectMissing: The object does not exist.
+            CorruptRemoteObject: It ends before the range does.
+        """
         key, position, size = location
         if size == 0:
             return memoryview(b"")

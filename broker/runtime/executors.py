@@ -72,6 +72,9 @@ class Executors:
 
         Returns:
             The result of the call.
+
+        Raises:
+            StorageFailure: The call was abandoned because the disk is not responding.
         """
         pool = self._io_pools.get(log_dir)
         if pool is None:

@@ -22,7 +22,7 @@ class TaskOwner:
 
     Args:
         name: Prefix for the task names.
-        on_failure: Called with each task failure after it is logged.
+        on_failure: Called with each task failure after it is logged. With None, failures are only logged.
     """
 
     def __init__(self, name: str, on_failure: Callable[[BaseException], None] | None = None) -> None:

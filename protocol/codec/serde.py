@@ -116,7 +116,8 @@ def encode_incrementally(
         version: Schema version.
         out: Receives the encoding.
         error_counts: Incremented for each non-zero error code in the message.
-        error_samples: Receives the first distinct errors, with the topic and group that each belongs to.
+        error_samples: Receives the first distinct errors, with the topic and group that each belongs to. None
+            discards them.
 
     Returns:
         An iterator that encodes about one array element per step.

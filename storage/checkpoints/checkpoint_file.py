@@ -55,7 +55,16 @@ def read_bounded(fs: FileSystem, path: str, max_bytes: int = MAX_METADATA_FILE_B
 
 
 def move_aside(fs: FileSystem, directory: str, name: str) -> None:
-    """Rename an entry of `directory` that is not a regular file, so that the file `name` can be written."""
+    """Rename a directory entry that is not a regular file, so that a file with its name can be written.
+
+    Args:
+        fs: The file system that holds the directory.
+        directory: Path of the directory, which is not fsynced.
+        name: The entry. It becomes `<name>.<number>.original`, with the lowest unused number.
+
+    Raises:
+        OSError: A file operation failed.
+    """
     path, names = os.path.join(directory, name), {entry.name for entry in fs.list_dir(directory)}
     target = next(target for number in itertools.count(1) if (target := f"{name}.{number}.original") not in names)
     logger.warning("renaming entry that is not a regular file path=%s to=%s", path, target)

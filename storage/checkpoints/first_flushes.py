@@ -215,7 +215,16 @@ class FirstFlushJournal:
             self.append(tp, offset, topic_id)
 
     def append(self, tp: TopicPartition, offset: int, topic_id: bytes | None) -> None:
-        """Like `record`, but replace any earlier entry of `tp` with `offset`."""
+        """Append an entry, which replaces any earlier one of the partition.
+
+        Args:
+            tp: The partition.
+            offset: Its log is durable below this offset.
+            topic_id: The log's topic ID, or None if it has none.
+
+        Raises:
+            OSError: The write failed.
+        """
         entry = _format_entry(tp, offset, topic_id)
         with self._lock, closing(self._fs.open(self._path, create=True)) as file:
             self.topic_ids[tp] = topic_id

@@ -61,7 +61,16 @@ def read_flushed_offset(fs: FileSystem, directory: str) -> FlushedOffset | None:
 
 
 def write_flushed_offset(fs: FileSystem, directory: str, flushed: FlushedOffset) -> None:
-    """Overwrite `flushed-offset` in place. Only a truncation is fsynced, because it lowers the offset."""
+    """Overwrite `flushed-offset` in place. Only a truncation is fsynced, because it lowers the offset.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        flushed: The new content of the file.
+
+    Raises:
+        OSError: A file operation failed.
+    """
     with closing(fs.open(os.path.join(directory, FLUSHED_OFFSET_FILE), create=True)) as file:
         file.write_at(flushed.encode(), 0)
         if flushed.is_truncated:
@@ -75,12 +84,30 @@ def parse_roll_markers(names: Iterable[str]) -> set[int]:
 
 
 def create_roll_marker(fs: FileSystem, directory: str, end_offset: int) -> None:
-    """Create the marker of a segment that ends at `end_offset`."""
+    """Mark a rolled segment as not yet flushed. Does not fsync, and does nothing if the disk is full.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        end_offset: The offset after the segment's last batch, which names the marker.
+
+    Raises:
+        OSError: The file could not be created for another reason.
+    """
     with suppress(DiskFull):  # the roll with which retention frees space must not depend on it
         fs.write_file(os.path.join(directory, segment_file_name(end_offset, UNFLUSHED_SUFFIX)), b"", sync=False)
 
 
 def remove_roll_markers(fs: FileSystem, directory: str, end_offsets: Iterable[int]) -> None:
-    """Remove the markers at `end_offsets`, ignoring missing ones."""
+    """Remove roll markers, ignoring missing ones. Does not fsync.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        end_offsets: The offsets that were passed to `create_roll_marker`.
+
+    Raises:
+        OSError: A file could not be removed.
+    """
     for end_offset in end_offsets:
         fs.unlink(os.path.join(directory, segment_file_name(end_offset, UNFLUSHED_SUFFIX)))

@@ -372,7 +372,18 @@ class LogFactory:
     def load(
         self, log_to_load: LogToLoad, config: LogConfig, loader: LogDirLoader, progress: LoadProgress
     ) -> PartitionLog:
-        """Open and recover a log found at startup. May raise StorageFailure or CorruptRecord."""
+        """Open and recover a log found at startup.
+
+        Args:
+            log_to_load: The partition directory.
+            config: The topic's config.
+            loader: Provides the checkpoints of the log directory, and whether it was shut down cleanly.
+            progress: Receives the recovery counters.
+
+        Raises:
+            StorageFailure: A file operation failed.
+            CorruptRecord: The log is damaged and cannot be recovered.
+        """
         parameters = LoadParameters(
             loader.recovery_points.get(log_to_load.tp, 0),
             loader.log_start_offsets.get(log_to_load.tp, 0),
@@ -392,7 +403,17 @@ class LogFactory:
         return log
 
     def create(self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None) -> PartitionLog:
-        """Create the log of a new partition. Raises StorageFailure on I/O errors."""
+        """Create the log of a new partition.
+
+        Args:
+            path: The partition directory. If it exists and holds only unrelated files, it is renamed as a stray first.
+            tp: The partition.
+            config: The topic's config.
+            topic_id: The topic's ID, or None if it has none.
+
+        Raises:
+            StorageFailure: A file operation failed.
+        """
         try:
             if self._fs.exists(path) and self._fs.list_dir(path) and not holds_log(self._fs, path):
                 # Deleting the topic would otherwise delete the unrelated files in this directory.

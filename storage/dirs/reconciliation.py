@@ -65,8 +65,16 @@ def resolve_meta_properties(
 ) -> str:
     """Validate the directories' `meta.properties` and assign missing IDs in memory. Blocks on disk I/O.
 
+    Args:
+        fs: The file system that holds the directories.
+        rng: Generates missing cluster and directory IDs.
+        dirs: The directories, whose `meta.properties` have been read.
+        node_id: This broker's node.id.
+        new_cluster_id: The ID to use if all directories are unformatted, or None for a random one.
+        is_clustered: Whether the broker runs in cluster mode, where the directories are only a cache.
+
     Returns:
-        The cluster ID. If all directories are unformatted, this is `new_cluster_id` or a random ID.
+        The cluster ID.
 
     Raises:
         InconsistentDirs: A cluster or node ID does not match, a directory ID is reserved or duplicated, or a

@@ -356,7 +356,13 @@ class IoQueue:
             operation.file.last_batch_number = batch.number
 
     def write(self, file: QueuedFile, data: Buffer, position: int) -> None:
-        """Queue a copy of `data`, merged with the file's previous write if possible."""
+        """Queue a copy of `data`, merged with the file's previous write if possible.
+
+        Args:
+            file: The file to write to.
+            data: The bytes. The caller may reuse the buffer afterwards.
+            position: Their position in the file. Only a write that continues the previous one is merged.
+        """
         batch, write = self._get_open_batch(), file.last_write
         if write is None or write.batch_number != batch.number or write.position + len(write.data) != position:
             write = file.last_write = _Operation(None, file.path, file)

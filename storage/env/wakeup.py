@@ -58,7 +58,14 @@ class Wakeup:
             os.close(fd)
 
     def receive(self, timeout_s: float | None) -> bool:
-        """Wait in the worker for a signal or a timeout. After False, which follows `close`, it must not call again."""
+        """Wait in the worker for a signal or a timeout.
+
+        Args:
+            timeout_s: The longest wait, or None for no limit.
+
+        Returns:
+            False after `close`. The worker must not call again then.
+        """
         if (timeout_s is not None and not self._poll.poll(timeout_s * 1000)) or os.read(self._read_fd, 256):
             return True
         os.close(self._read_fd)

@@ -236,8 +236,13 @@ def should_roll(
 def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None) -> LogSegment:
     """Close the active segment to appends and create a new one. Blocks on file creation.
 
-    An empty active segment with the same base offset is recreated. `end_offset` is the offset after the last batch, if
-    that is not the log end offset.
+    Args:
+        state: The log.
+        new_base_offset: Base offset of the new segment. An empty active segment with this base offset is recreated.
+        end_offset: The offset after the last batch. None means the log end offset.
+
+    Returns:
+        The new active segment.
 
     Raises:
         IndexTooSmall: segment.index.bytes is too small. The log is unchanged.

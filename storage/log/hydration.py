@@ -90,7 +90,17 @@ class SegmentHydration:
         return index
 
     def add_chunk(self, index: SegmentIndex, number: int, data: memoryview) -> None:
-        """Verify and append the next chunk. Raises like `add_index`."""
+        """Verify and append the next chunk. Blocks on disk I/O.
+
+        Args:
+            index: The result of `add_index` for the chunk's source.
+            number: The chunk's number in the index.
+            data: The downloaded chunk. Batches beyond the end of the new segment are omitted.
+
+        Raises:
+            CorruptRemoteObject: The chunk does not match the index.
+            StorageFailure: A write failed.
+        """
         table, log = BatchTable(index, number, data), self._output.log
         count = table.find_batch(self._end_offset)
         for batch in range(count):

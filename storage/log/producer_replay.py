@@ -46,7 +46,16 @@ def apply_appended_batch(
 
 
 def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Buffer) -> CompletedTxn | None:
-    """Apply a stored batch to the producer state and return the transaction it completes, if any."""
+    """Apply a stored batch to the producer state.
+
+    Args:
+        producers: The state after the previous batch.
+        header: The batch's header.
+        batch: The whole batch, which is read only if it is a control batch.
+
+    Returns:
+        The transaction that the batch completes, or None if it completes none.
+    """
     if header.producer_id < 0:
         producers.map_end_offset = header.next_offset
         return None

@@ -118,7 +118,19 @@ def ensure_snapshot(
 
 
 def rebuild_snapshot(fs: FileSystem, directory: str, tp: TopicPartition, base_offsets: Sequence[int]) -> bytes:
-    """Return the producer snapshot at the end of some segments, without writing. See `ensure_snapshot`."""
+    """Return the producer snapshot at the end of some segments, by replaying those after the latest valid snapshot.
+
+    Reads whole segments, and writes nothing.
+
+    Args:
+        fs: The file system that holds the log.
+        directory: Path of the partition directory.
+        tp: The partition.
+        base_offsets: Base offsets of consecutive sealed segments, ascending.
+
+    Raises:
+        OSError: A read failed.
+    """
     producers, start = ProducerStateManager(tp), 0
     for index in reversed(range(len(base_offsets))):
         with suppress(FileNotFoundError, CorruptSnapshot):

@@ -339,7 +339,18 @@ class TimestampSearch:
 def find_in_batch(
     header: BatchHeader, batch: bytes, timestamp: int, start_offset: int, config: LogConfig, *, pooled: bool = False
 ) -> _Match:
-    """Return (timestamp, offset) of a batch's first record at or after both `timestamp` and `start_offset`, or None.
+    """Find the first record of a batch that is at or after both a timestamp and an offset.
+
+    Args:
+        header: The batch's header.
+        batch: The whole batch, in any message format.
+        timestamp: The lowest timestamp that matches, in epoch milliseconds.
+        start_offset: The lowest offset that matches.
+        config: Provides the decompression limits.
+        pooled: Whether the call runs in a shared thread pool.
+
+    Returns:
+        The record's timestamp and offset, or None if no record matches.
 
     Raises:
         PoolLimitExceeded: `pooled` is set and the batch is too expensive for a shared thread pool.
@@ -397,7 +408,16 @@ def _iter_matching_batches(
 
 
 def plan_timestamp_search(state: LogState, timestamp: int, max_offset: int) -> TimestampSearch | None:
-    """Plan a search in [log_start_offset, max_offset), or return None if no record can match."""
+    """Plan a search for the first record at or after a timestamp.
+
+    Args:
+        state: The log. The search begins at its log start offset, and covers only local segments.
+        timestamp: The lowest timestamp that matches, in epoch milliseconds.
+        max_offset: Exclusive end of the search.
+
+    Returns:
+        The search, or None if no record can match.
+    """
     start_offset = state.offsets.log_start_offset
     segments = [
         segment

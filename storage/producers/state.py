@@ -56,6 +56,13 @@ class BatchMetadata:
     """The fields of an appended batch that duplicate detection needs.
 
     Unlike a tuple, a compiled class stores its integers inline, which matters with thousands of partitions.
+
+    Args:
+        first_sequence: Sequence number of the first record.
+        last_sequence: Sequence number of the last record, which is lower if the sequence has wrapped around.
+        last_offset: Offset of the last record.
+        offset_delta: The last offset minus the base offset.
+        timestamp: The batch's largest timestamp, in epoch milliseconds.
     """
 
     __slots__ = ("first_sequence", "last_offset", "last_sequence", "offset_delta", "timestamp")

@@ -290,14 +290,14 @@ class OffsetIndex:
             raise CorruptIndex(self.file.path, f"position {position} is outside a log of {log_size} bytes")
 
     def append(self, offset: int, position: int) -> None:
-        """Add an entry; offsets must ascend."""
+        """Add an entry, or raise CorruptIndex if `offset` is not above that of the last one."""
         if self.file.count and offset <= self.last_offset:
             raise CorruptIndex(self.file.path, f"offset {offset} is not above {self.last_offset}")
         self.file.append_entries(OFFSET_ENTRY.pack(offset - self.base_offset, position))
         self.last_offset = offset
 
     def extend(self, entries: Sequence[tuple[int, int]]) -> None:
-        """Add (offset, position) entries; offsets must ascend."""
+        """Add ascending (offset, position) entries, or raise CorruptIndex if the first is not above the last one."""
         if not entries:
             return
         if self.file.count and entries[0][0] <= self.last_offset:
@@ -512,7 +512,11 @@ class TimeIndex:
         self.last_offset = offset
 
     def extend(self, entries: Sequence[tuple[int, int]]) -> None:
-        """Add (timestamp, offset) entries. Their timestamps must ascend and be larger than `last_timestamp`."""
+        """Add (timestamp, offset) entries. Their timestamps must ascend and be larger than `last_timestamp`.
+
+        Raises:
+            CorruptIndex: The first offset is below that of the last entry.
+        """
         if not entries:
             return
         if self.file.count and entries[0][1] < self.last_offset:

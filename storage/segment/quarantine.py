@@ -69,7 +69,16 @@ def move_to_quarantine(fs: FileSystem, paths: Sequence[str], *, max_bytes: int) 
 
 
 def mark_damaged(fs: FileSystem, partition_dir: str, base_offset: int) -> None:
-    """Durably record that the segment at `base_offset` of the log in `partition_dir` is damaged."""
+    """Durably record that a segment is damaged. Idempotent.
+
+    Args:
+        fs: The file system that holds the log.
+        partition_dir: Path of the partition directory. The marker is created in its quarantine directory.
+        base_offset: The segment's base offset.
+
+    Raises:
+        OSError: A file operation failed.
+    """
     path = os.path.join(partition_dir, QUARANTINE_DIR, f"{_MARKER_PREFIX}{base_offset}")
     if not fs.exists(path):
         directory = _create_dir(fs, partition_dir)

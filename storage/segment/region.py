@@ -24,6 +24,9 @@ class FileRegion:
         file: An open `.log` file.
         position: Start of the range in the file.
         size: Length of the range in bytes.
+
+    Raises:
+        DiskBusy: The file's queued creation has not run yet.
     """
 
     __slots__ = ("_file", "fd", "position", "queued_file", "size")

@@ -79,8 +79,12 @@ class IndexBuilder:
         self.offset_of_largest_timestamp = self.base_offset
 
     def add_batch(self, position: int, last_offset: int, max_timestamp: int) -> None:
-        """Update the largest timestamp, and index the batch if it is more than index.interval.bytes past the last
-        entry.
+        """Update the largest timestamp, and index the batch if index.interval.bytes have passed since the last entry.
+
+        Args:
+            position: Start of the batch in the segment, in bytes.
+            last_offset: Offset of its last record.
+            max_timestamp: Its largest timestamp in epoch milliseconds, or -1 if it has none.
 
         Raises:
             OffsetOverflow: `last_offset` is too far above the base offset to be indexed.

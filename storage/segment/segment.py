@@ -524,6 +524,9 @@ class LogSegment:
             offset: The offset to look up.
             end_offset: Base offset of the next segment.
 
+        Returns:
+            The position of the first batch that ends at or above `offset`, or None if the segment has none.
+
         Raises:
             CorruptBatch: The index or a header is damaged.
         """

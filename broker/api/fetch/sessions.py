@@ -232,7 +232,7 @@ class FetchSessionCache:
         max_sessions: Maximum number of sessions.
         new_session_id: Returns a random session id. It is called again if the id is 0 or already in use.
         now_ms: Clock in milliseconds, used for idle eviction.
-        limit: Limit on the partitions of all sessions.
+        limit: Limit on the partitions of all sessions, or None for no limit.
         count_partitions: Returns the number of partitions on this broker.
     """
 

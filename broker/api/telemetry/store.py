@@ -58,6 +58,11 @@ class ClientMetricsStore:
         """Store pushed data points. A delta is added to the stored value, and any other value replaces it.
 
         If MAX_CLIENTS clients are already stored, a new client evicts the one that pushed least recently.
+
+        Args:
+            instance_id: The client instance ID (KIP-714), under which the series are stored.
+            client_id: The client.id. Only that of an instance's first push is kept.
+            points: The pushed values. Those of new series beyond the limits are dropped and counted.
         """
         self.push_count += 1
         client = self._clients.get(instance_id)

@@ -199,7 +199,12 @@ class CopyStepRunner:
         self._executors = executors
 
     async def run(self, move: LogDirMove, max_bytes: int, *, should_flush: bool = False) -> None:
-        """Copy up to `max_bytes`, but at least one batch, and optionally flush the future log.
+        """Copy the next batches of a log to its future log.
+
+        Args:
+            move: The log directory move.
+            max_bytes: Soft limit; at least one whole batch is copied.
+            should_flush: Whether to flush the future log afterwards.
 
         Raises:
             StorageError: The step failed. The future log is revalidated before the next step.

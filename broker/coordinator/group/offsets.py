@@ -105,7 +105,16 @@ class OffsetMetadataManager:
     def fetch(
         self, group_id: str, topics: Sequence[OffsetFetchTopicQuery], *, require_stable: bool
     ) -> Collection[OffsetFetchTopicResult]:
-        """Return the committed offsets of the given partitions, in request order."""
+        """Return the committed offsets of the given partitions, in request order.
+
+        The result of a long query is lazy: its offsets are read while the response is encoded.
+
+        Args:
+            group_id: The group, which need not exist.
+            topics: The topics and partitions to look up.
+            require_stable: Whether to mark a partition as unstable while a transaction has a pending offset for it
+                (KIP-447).
+        """
         return lazy_collection(lambda query: self._fetch_topic(group_id, query, query.topic_id, require_stable), topics)
 
     def fetch_all(self, group_id: str, *, require_stable: bool) -> Collection[OffsetFetchTopicResult]:
@@ -205,7 +214,13 @@ class OffsetMetadataManager:
     # -- replay -----------------------------------------------------------------------------------------------------
 
     def replay(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
-        """Apply an offset commit record, or a tombstone if `committed` is None."""
+        """Apply an offset commit record or its tombstone.
+
+        Args:
+            key: The group and partition.
+            committed: The offset, or None for a tombstone, which also removes the key's pending transactional offsets.
+            producer_id: The producer whose transaction must commit before the offset takes effect, or -1.
+        """
         if committed is None:
             self._remove(key)
             for open_producer_id in self._open_transactions_by_group.get(key.group_id, ()):

@@ -266,7 +266,12 @@ class GroupCoordinatorShard:
             yield limits.open_transactions, size
 
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
-        """Handle ConsumerGroupHeartbeat."""
+        """Handle ConsumerGroupHeartbeat (KIP-848).
+
+        Raises:
+            GroupIdNotFound: The id belongs to another type of group.
+            CoordinatorError: The request is invalid, the member is fenced, or a resource limit is reached.
+        """
         if request.group_id in self._dormant_groups or request.group_id in self.share_groups:
             raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
         admit_heartbeat(self._limits, self.find_group(request.group_id), request)

@@ -25,7 +25,18 @@ S = TypeVar("S", bound=CoordinatorShard)
 
 
 class Coordinator(ABC, Generic[S]):
-    """Base class that loads and unloads shards as partition leadership changes."""
+    """Base class that loads and unloads shards as partition leadership changes.
+
+    Args:
+        node_id: This broker's id.
+        log: Access to the internal topic.
+        tasks: Runs loads and writes that cannot finish synchronously.
+        time_source: Monotonic time, for timers and latency metrics.
+        internal_topics: Creates the internal topic on first use.
+        now_ms: Returns epoch milliseconds, for record timestamps.
+        to_error_code: Maps an exception to its Kafka error code.
+        max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
+    """
 
     NAME: ClassVar[str]
     TOPIC: ClassVar[str]

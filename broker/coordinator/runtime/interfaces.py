@@ -123,7 +123,13 @@ class CoordinatorShard(Protocol):
     """The state machine for one partition of an internal topic."""
 
     def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
-        """Apply a record that is stored in the log. `producer_id` is -1 outside transactions."""
+        """Apply a record that is stored in the log.
+
+        Args:
+            record: Its key and value. A value of None is a tombstone.
+            offset: Its offset in the partition of the internal topic.
+            producer_id: The producer whose transaction wrote it, or -1 outside transactions.
+        """
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a commit or abort marker to a producer's open transaction."""

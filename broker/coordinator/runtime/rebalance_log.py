@@ -50,8 +50,8 @@ class RebalanceLog:
             group_id: The group.
             now_ms: Wall clock time.
             reason: A fixed phrase, such as "session timeout expired".
-            member: The member that has caused the rebalance.
-            client_reason: The reason in the member's request.
+            member: The member that has caused the rebalance, or None if no member has.
+            client_reason: The reason in the member's request (KIP-800), or None. It is ignored without `member`.
         """
         earlier = self._by_group.get(group_id, ())
         if earlier and 0 <= now_ms - earlier[-1].time_ms < MIN_INTERVAL_MS:

@@ -509,8 +509,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         Args:
             filters: State, producer id and duration filters.
             id_pattern: Regex that transactional ids must fully match, or "" for all.
-            may_describe: Selects the ids that the client may see. It is applied first, because the time that a pattern
-                takes to match would reveal the others.
+            may_describe: Selects the ids that the client may see; None selects all. It is applied first, because the
+                time that a pattern takes to match would reveal the others.
 
         Returns:
             The matching transactional ids with their metadata.

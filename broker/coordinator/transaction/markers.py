@@ -114,7 +114,17 @@ class TransactionMarkerSender:
         coordinator_epoch: int,
         is_cancelled: Callable[[], bool],
     ) -> bool:
-        """Write a marker to every partition of a prepared transaction. Return False if cancelled."""
+        """Write a marker to every partition of a prepared transaction, retrying failures without limit.
+
+        Args:
+            transactional_id: Used in log messages.
+            transaction: Metadata in the state PrepareCommit or PrepareAbort. Its deleted partitions are skipped.
+            coordinator_epoch: Stored in the markers, so that partitions can reject those of an earlier coordinator.
+            is_cancelled: Checked before each attempt.
+
+        Returns:
+            False if it was cancelled before all markers were written.
+        """
         partitions = list(transaction.partitions)
         if len(partitions) <= MARKERS_PER_YIELD:
             partitions.sort()

@@ -58,10 +58,17 @@ def init_producer_id(
 ) -> TransactionMetadata:
     """Return the metadata for a new producer or, if a transaction is ongoing, the metadata that aborts it.
 
+    Args:
+        metadata: The current state, or None if the transactional id is new.
+        expected: The producer id and epoch in the request (KIP-360), or None if it has none.
+        timeout_ms: The producer's transaction.timeout.ms.
+        context: The coordinator's inputs.
+
     Raises:
         ConcurrentTransactions: Another transition is pending.
-        ProducerFenced: `expected`, the producer id and epoch in the request, is outdated.
-        ProducerIdNeeded: The transactional id is new or its epoch has reached the maximum.
+        ProducerFenced: `expected` is outdated.
+        ProducerIdNeeded: The transactional id is new or its epoch has reached the maximum. Call again with
+            `context.new_producer_id` set.
     """
     if context.has_pending_transition:
         raise ConcurrentTransactions
@@ -99,6 +106,16 @@ def add_partitions(
     context: TransitionContext,
 ) -> TransactionMetadata | None:
     """Add partitions to the transaction, starting it if necessary.
+
+    Args:
+        metadata: The current state, or None if the transactional id is unknown.
+        producer: The producer id and epoch in the request.
+        partitions: The partitions to add.
+        client_transaction_version: The transaction protocol version of the request (KIP-890).
+        context: The coordinator's inputs.
+
+    Returns:
+        The new metadata, or None if the ongoing transaction already has all the partitions.
 
     Raises:
         ConcurrentTransactions: Another transition is pending.
@@ -150,6 +167,13 @@ def end_transaction(
     context: TransitionContext,
 ) -> TransactionMetadata | None:
     """Return the PrepareCommit or PrepareAbort metadata, or None for a retry of a completed request.
+
+    Args:
+        metadata: The current state, or None if the transactional id is unknown.
+        producer: The producer id and epoch in the request.
+        is_commit: False aborts the transaction.
+        client_transaction_version: From version 2 on, ending a transaction bumps the producer epoch (KIP-890).
+        context: The coordinator's inputs.
 
     Raises:
         ConcurrentTransactions: Another transition is pending.

@@ -121,7 +121,7 @@ class TransactionShard:
     def verify(
         self, transactional_id: str, producer: ProducerIdAndEpoch, partitions: Collection[TopicPartition]
     ) -> dict[TopicPartition, ErrorCode]:
-        """Return an error code per partition: NONE if it is in the producer's transaction."""
+        """Return an error code per partition. See `rules.verify_partitions` for the codes and exceptions."""
         return rules.verify_partitions(self.transactions.get(transactional_id), producer, partitions)
 
     def measure_usage(self) -> Iterator[Usage]:
@@ -163,7 +163,19 @@ class TransactionShard:
     def init_producer_id(
         self, transactional_id: str, expected: ProducerIdAndEpoch | None, timeout_ms: int, new_producer_id: int | None
     ) -> CoordinatorResult[ProducerIdAndEpoch | None]:
-        """Initialize a producer. The response is None if an ongoing transaction must be aborted first."""
+        """Initialize a producer. The response is None if an ongoing transaction must be aborted first.
+
+        Args:
+            transactional_id: The producer's transactional.id.
+            expected: The producer id and epoch in the request (KIP-360), or None if it has none.
+            timeout_ms: The producer's transaction.timeout.ms.
+            new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
+
+        Raises:
+            ApiError: The transactional id is new, and the broker has reached its limit on them.
+            CoordinatorError: See `rules.init_producer_id`.
+            ProducerIdNeeded: The call must be repeated with `new_producer_id`.
+        """
         context = self._transition_context(transactional_id, new_producer_id)
         updated = rules.init_producer_id(self.transactions.get(transactional_id), expected, timeout_ms, context)
         if transactional_id not in self.transactions:
@@ -180,7 +192,18 @@ class TransactionShard:
         partitions: Collection[TopicPartition],
         client_transaction_version: int,
     ) -> CoordinatorResult[None]:
-        """Add partitions to a transaction."""
+        """Add partitions to a transaction, starting it if necessary.
+
+        Args:
+            transactional_id: The producer's transactional.id.
+            producer: The producer id and epoch in the request.
+            partitions: The partitions to add. Nothing is written if the ongoing transaction has all of them.
+            client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
+
+        Raises:
+            ApiError: The broker has reached its memory limit for open transactions.
+            CoordinatorError: See `rules.add_partitions`.
+        """
         current = self.transactions.get(transactional_id)
         version = self._effective_transaction_version(client_transaction_version)
         updated = rules.add_partitions(
@@ -200,7 +223,19 @@ class TransactionShard:
         client_transaction_version: int,
         new_producer_id: int | None,
     ) -> CoordinatorResult[ProducerIdAndEpoch]:
-        """Prepare a commit or abort, responding with the producer id and epoch for the next transaction."""
+        """Prepare a commit or abort, responding with the producer id and epoch for the next transaction.
+
+        Args:
+            transactional_id: The producer's transactional.id.
+            producer: The producer id and epoch in the request.
+            is_commit: False aborts the transaction.
+            client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
+            new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
+
+        Raises:
+            CoordinatorError: See `rules.end_transaction`.
+            ProducerIdNeeded: The call must be repeated with `new_producer_id`.
+        """
         current = self.transactions.get(transactional_id)
         context = self._transition_context(transactional_id, new_producer_id)
         version = self._effective_transaction_version(client_transaction_version)
@@ -221,7 +256,11 @@ class TransactionShard:
         return self._begin_transition(transactional_id, rules.abort_and_fence(current, context), True)
 
     def complete(self, transactional_id: str) -> CoordinatorResult[None]:
-        """Complete a prepared transaction after all its markers are written."""
+        """Complete a prepared transaction after all its markers are written. Does nothing in any other state.
+
+        Raises:
+            ConcurrentTransactions: Another transition is being written.
+        """
         current = self.transactions.get(transactional_id)
         if current is None or current.state not in PREPARED_STATES:
             return CoordinatorResult(None)

@@ -117,7 +117,17 @@ class BrokerConnection:
         return self.receive(timeout_s=timeout_s)
 
     def send(self, message: Any, *, max_version: int | None = None, expect_response: bool = True) -> None:
-        """Send a request without waiting. Pass `expect_response=False` for Produce with acks=0."""
+        """Send a request without waiting for its response. Re-authenticates first if the SASL session is about to end.
+
+        Args:
+            message: The request.
+            max_version: Highest API version to use. None means the latest common version.
+            expect_response: False for Produce with acks=0.
+
+        Raises:
+            BrokerConnectionError: The connection failed or timed out.
+            UnsupportedApiError: There is no common version of the API.
+        """
         if self._config.sasl is not None and self._config.now_s() >= self._reauthenticate_at_s:
             while self._in_flight:
                 self._early_responses.append(self._receive_response(self._config.request_timeout_s))
@@ -126,7 +136,14 @@ class BrokerConnection:
         self._send(message, self.latest_usable_version(api_key, max_version), expect_response)
 
     def receive(self, *, timeout_s: float | None = None) -> Any:
-        """Return the response to the oldest in-flight request, or raise BrokerConnectionError."""
+        """Return the response to the oldest in-flight request.
+
+        Args:
+            timeout_s: Response timeout. None uses the configured request timeout.
+
+        Raises:
+            BrokerConnectionError: The connection failed or timed out.
+        """
         if self._early_responses:
             return self._early_responses.popleft()
         try:

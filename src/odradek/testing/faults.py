@@ -114,9 +114,14 @@ class Faults:
         client_id: str | None = None,
         times: int | None = None,
     ) -> Fault:
-        """Respond with an error instead of handling the request. With `topic`, other topics are handled as usual.
+        """Respond with an error instead of handling the request.
 
-        `error` is the name or code of a Kafka error, such as "NOT_ENOUGH_REPLICAS" or 19.
+        Args:
+            api: A name from the Kafka protocol, such as "Produce".
+            error: The name or code of a Kafka error, such as "NOT_ENOUGH_REPLICAS" or 19.
+            topic: Fail only this topic, and handle the request's other topics as usual. None fails the whole request.
+            client_id: Affect only clients with this client.id. None affects all.
+            times: Affect only this many requests. None affects all until the fault is removed.
         """
         return self._inject(FaultRule("error", api, topic, client_id, times, error=error))
 

@@ -544,7 +544,13 @@ class ClassicMemberHandler:
     # -- join -------------------------------------------------------------------------------------------------------
 
     def join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
-        """Handle JoinGroup by adding the member or advancing its reconciliation."""
+        """Handle JoinGroup by adding the member or advancing its reconciliation.
+
+        Args:
+            group: The consumer group that the classic member joins.
+            request: The decoded request.
+            respond: Receives the response. Coordinator errors are passed to it as error codes instead of being raised.
+        """
         try:
             return self._join(group, request, respond)
         except CoordinatorError as error:
@@ -653,7 +659,13 @@ class ClassicMemberHandler:
     # -- sync -------------------------------------------------------------------------------------------------------
 
     def sync(self, group: ConsumerGroup, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
-        """Handle SyncGroup by returning the member's current assignment."""
+        """Handle SyncGroup by returning the member's current assignment.
+
+        Args:
+            group: The member's consumer group.
+            request: The decoded request.
+            respond: Called before this method returns, with the assignment or an error code.
+        """
         try:
             member = self._validate_member(group, request.member_id, request.group_instance_id, request.generation_id)
             respond(self._sync_member(group, member, request))

@@ -86,6 +86,13 @@ class TopicRegexResolver:
     ) -> RegexChange:
         """Apply a member's regex change and start a resolution if one is due.
 
+        Args:
+            group: The member's group, before the update is applied to it.
+            old: The member before the request.
+            new: The member after the request.
+            records: Receives the records that the change requires.
+            may_describe_topic: Selects the topics that the client may see. None selects all.
+
         Raises:
             InvalidRegularExpression: The new regex does not compile.
         """
