@@ -74,7 +74,15 @@ class DeliveryService(Protocol):
         """Schedule `release_due_records` for the next due time, if this broker leads the partition."""
 
     async def catch_up(self, partition: Partition, deadline: float | None = None) -> None:
-        """Wait until the delivery watermark is up to date, or raise DeliveryWatermarkTimeout."""
+        """Wait until the delivery watermark is up to date.
+
+        Args:
+            partition: The partition whose log is searched if necessary.
+            deadline: Event loop time in seconds, or None for no timeout.
+
+        Raises:
+            DeliveryWatermarkTimeout: The deadline passed first.
+        """
 
 
 class Partition:
