@@ -31,7 +31,7 @@ from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import Histogram
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.log.cluster_state import encode_state, get_progress
 from odradek.storage.log.upload import StoredChunk
@@ -207,13 +207,10 @@ class Checkpointer:
             self._is_due.clear()
             self._periodic_captures = captures
             sequence, subset = self._wal.committed_sequence, list(self._context.owned.values())
-        time_slice = TimeSlice()
-        for owned in subset:
+        async for owned in sliced(subset):
             if _has_changed(owned) and self._is_owned(owned):
                 self._wal.end_entry(owned.partition)
                 captures.append(_capture(owned))
-            if time_slice.step():
-                await asyncio.sleep(0)
         if not captures and sequence <= self._trimmed_sequence:
             return True
         for capture in captures:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.connection import DatabaseConnection, Row
+from odradek.broker.cluster.connection import DEFAULT_TIMEOUT_S, DatabaseConnection, Row
 from odradek.broker.cluster.errors import DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.writer import NewObject, Writer
 from odradek.storage.remote.layout import data_range, parse_segment_key
@@ -361,19 +361,21 @@ class ClusterDatabase:
             rows = await self._change(
                 self.catalog_connection,
                 f"SELECT * FROM odradek.{function}({placeholders})",
-                *(self._last_operation, self._confirmed_operation, *arguments),
+                self._last_operation,
+                self._confirmed_operation,
+                *arguments,
                 timeout_s=OPERATION_TIMEOUT_S,
             )
             self._confirmed_operation = self._last_operation
             return rows
 
     async def _change(
-        self, connection: DatabaseConnection, query: str, *arguments: object, **limit: float
+        self, connection: DatabaseConnection, query: str, *arguments: object, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> list[Row]:
         if self.writer.failure is not None:
             raise self.writer.failure.with_traceback(None)
         try:
-            return await connection.fetch(query, self.writer.id, *arguments, **limit)
+            return await connection.fetch(query, self.writer.id, *arguments, timeout_s=timeout_s)
         except (WriterFenced, DatabaseRegressed) as failure:
             self.writer.fail(failure)
             raise

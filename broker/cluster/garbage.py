@@ -55,9 +55,9 @@ class GarbageCollector:
         self.failure_count = 0
 
     async def run_once(self) -> None:
-        """Collect garbage, and sweep if that is due. Does nothing unless it is this broker's turn."""
+        """Collect garbage, and sweep if that is due. Does nothing unless this broker has the lowest node id."""
         if any(member.node_id < self._context.writer.node_id for member in self._membership().members):
-            self.unknown_object_count = self._collections_until_sweep = 0  # or its alert would never end
+            self.unknown_object_count = self._collections_until_sweep = 0  # a stale count would keep an alert firing
             return
         try:
             await self.collect()
@@ -108,7 +108,9 @@ class GarbageCollector:
         if unknown:
             logger.warning(
                 "keeping objects of unknown writers count=%d writers=%d example=%016x",
-                *(unknown.total(), len(unknown), min(unknown)),
+                unknown.total(),
+                len(unknown),
+                min(unknown),
             )
 
     async def _delete_unregistered(self, keys: Sequence[str]) -> None:

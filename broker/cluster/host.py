@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from odradek.broker.cluster.checkpoint_state import restore_log
 from odradek.broker.cluster.checkpointer import Checkpointer
@@ -56,7 +56,7 @@ RETRY_DELAY_S: Final = 2.0
 MAX_RETRY_DELAY_S: Final = 120.0
 """After any other failure, such as a missing object or an invalid topic config, the delay doubles up to this."""
 MAX_REQUEST_DELAY_S: Final = 10.0
-"""A partition that takes longer to open delays no more requests, since each holds up its whole connection."""
+"""A partition that takes longer to open delays no more requests, because each one blocks its connection."""
 PARTITIONS_PER_STEP: Final = 100
 MAX_REJECTED_PRODUCERS: Final = 10_000
 REJECTION_EXPIRY_S: Final = 300.0
@@ -83,6 +83,20 @@ class _Slot:
         self.state = _State.ACQUIRING
         self.owned: OwnedPartition | None = None  # set after the replay
         self.task: asyncio.Task[None] | None = None  # creates or prepares the log, which must outlive it
+
+
+class _Opening(NamedTuple):
+    """A partition that this broker leads but does not serve yet."""
+
+    ended: asyncio.Future[None]
+    started_s: float
+
+
+class _Rejection(NamedTuple):
+    """A producer's first rejected batch."""
+
+    header: BatchHeader
+    expiry_s: float
 
 
 class PartitionHost:
@@ -130,15 +144,14 @@ class PartitionHost:
         self._node_id = context.writer.node_id
         self._slots: dict[TopicPartition, _Slot] = {}
         self._acquiring: dict[_Slot, None] = {}
-        # Each partition that is led here but not served yet: a future for the end of that, and when delays end.
-        self._openings: dict[tuple[str, int], tuple[asyncio.Future[None], float]] = {}
-        # Each producer's first rejected batch and its expiry time, for partitions that may be opened soon.
-        self._rejections: dict[PartitionRef, dict[int, tuple[BatchHeader, float]]] = {}
+        self._openings: dict[tuple[str, int], _Opening] = {}
+        # By producer id, for partitions that may be opened soon.
+        self._rejections: dict[PartitionRef, dict[int, _Rejection]] = {}
         self._rejection_count = 0
         # The epoch and the sequence that follow each producer's last rejected batch, oldest first.
         self._successors: OrderedDict[tuple[PartitionRef, int], tuple[int, int]] = OrderedDict()
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
-        self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # of those for which that was the cause
+        self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # those that keep a partition offline
         self._should_acquire = asyncio.Event()
         self._has_no_slots = asyncio.Event()
         self._tasks = context.tasks.create_child()
@@ -150,12 +163,12 @@ class PartitionHost:
 
     def count_by_state(self) -> dict[str, int]:
         """Return the number of partitions that are opening, serving, offline and releasing."""
-        count = [slot.state for slot in self._slots.values()].count
+        counts = Counter(slot.state for slot in self._slots.values())
         return {
-            "opening": count(_State.ACQUIRING) + count(_State.OPENING),
-            "serving": count(_State.SERVING),
-            "offline": count(_State.OFFLINE),
-            "releasing": count(_State.DRAINING) + count(_State.RELEASING),
+            "opening": counts[_State.ACQUIRING] + counts[_State.OPENING],
+            "serving": counts[_State.SERVING],
+            "offline": counts[_State.OFFLINE],
+            "releasing": counts[_State.DRAINING] + counts[_State.RELEASING],
         }
 
     def start(self) -> None:
@@ -197,7 +210,7 @@ class PartitionHost:
         if partition is None:
             return UnknownPartition(f"This cluster has no partition {topic[:255]}-{index}.")
         if (opening := self._openings.get((topic, index))) is not None:
-            return PartitionOpening(partition.leader, partition.leader_epoch, opening[0])
+            return PartitionOpening(partition.leader, partition.leader_epoch, opening.ended)
         return NotLeader(partition.leader, partition.leader_epoch)
 
     async def wait_until_open(self, refs: Sequence[PartitionRef], timeout_s: float) -> None:
@@ -210,9 +223,9 @@ class PartitionHost:
                 break
         async for ref in sliced(refs):
             if (opening := self._openings.get(self._resolve(ref))) is not None:
-                remaining_s = min(deadline_s, opening[1]) - self._loop.time()
+                remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
                 if remaining_s > 0:
-                    await asyncio.wait([opening[0]], timeout=remaining_s)
+                    await asyncio.wait([opening.ended], timeout=remaining_s)
 
     def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader) -> None:
         """See `PartitionOwnership`."""
@@ -231,8 +244,8 @@ class PartitionHost:
         rejections, now_s = self._rejections.setdefault(ref, {}), self._loop.time()
         first = rejections.get(header.producer_id)
         self._rejection_count += first is None
-        if first is None or first[1] < now_s or _order(header) <= _order(first[0]):
-            rejections[header.producer_id] = header, now_s + REJECTION_EXPIRY_S
+        if first is None or first.expiry_s < now_s or _rejection_sort_key(header) <= _rejection_sort_key(first.header):
+            rejections[header.producer_id] = _Rejection(header, now_s + REJECTION_EXPIRY_S)
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
         """See `PartitionOwnership`."""
@@ -326,7 +339,7 @@ class PartitionHost:
                 self._serve(slot)
             elif slot is None or slot.state is not _State.OFFLINE:
                 if tp not in self._openings:
-                    self._openings[tp] = self._loop.create_future(), self._loop.time() + MAX_REQUEST_DELAY_S
+                    self._openings[tp] = _Opening(self._loop.create_future(), self._loop.time())
                 if slot is None:
                     slot = self._slots[tp] = _Slot(wanted_id)
                     self._acquiring[slot] = None
@@ -425,7 +438,7 @@ class PartitionHost:
 
     def _end_opening(self, tp: tuple[str, int]) -> None:
         if (opening := self._openings.pop(tp, None)) is not None:
-            opening[0].set_result(None)
+            opening.ended.set_result(None)
 
     def _remove(self, slot: _Slot) -> None:
         del self._slots[slot.tp]
@@ -552,7 +565,7 @@ class PartitionHost:
             self._context.owned[slot.id] = owned
             if (opening := self._openings.get(slot.tp)) is not None:
                 histogram = self.failover_seconds if owned.has_other_sources else self.open_seconds
-                histogram.observe(self._loop.time() - (opening[1] - MAX_REQUEST_DELAY_S))
+                histogram.observe(self._loop.time() - opening.started_s)
             self._serve(slot)
             if owned.has_other_sources:
                 self._checkpointer.request()
@@ -605,6 +618,6 @@ def _needs_object_store(slot: _Slot) -> bool:
     return slot.owned is not None and _get_own_end_offset(slot) > slot.owned.checkpoint_offset
 
 
-def _order(header: BatchHeader) -> tuple[int, int]:
+def _rejection_sort_key(header: BatchHeader) -> tuple[int, int]:
     """Sort a producer's batches by the newest epoch, and then by the lowest sequence."""
     return -header.producer_epoch, header.base_sequence

@@ -26,7 +26,7 @@ from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import (
     CorruptRemoteObject,
@@ -125,15 +125,12 @@ class LogHydrator:
     async def _scan_periodically(self) -> None:
         while True:
             await asyncio.sleep(SCAN_INTERVAL_S)
-            time_slice = TimeSlice()
-            for owned in list(self._context.owned.values()):
+            async for owned in sliced(list(self._context.owned.values())):
                 log = owned.partition.log
                 if owned not in self._in_progress and needs_hydration(log):
                     slots = self._scheduled_slots if log.config.is_scheduled else self._background_slots
                     self._in_progress.add(owned)
                     self._context.tasks.spawn(f"hydrate {owned.id}", self._hydrate(owned, slots, is_opening=False))
-                if time_slice.step():
-                    await asyncio.sleep(0)
 
     async def _hydrate(self, owned: OwnedPartition, slots: asyncio.Semaphore, *, is_opening: bool) -> None:
         log, backoff = owned.partition.log, Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)

@@ -22,7 +22,7 @@ logger: Final = logging.getLogger(__name__)
 
 HEARTBEATS_PER_SESSION: Final = 12
 LEASE_FRACTION: Final = 2 / 3
-PROMPT_FRACTION: Final = 1 / 3
+HEARTBEAT_TIMEOUT_FRACTION: Final = 1 / 3
 """The part of the session timeout after which a heartbeat is abandoned, which leaves time to reconnect."""
 MIN_HEARTBEAT_GAP_S: Final = 0.025
 """Limits the additional heartbeats that notifications cause."""
@@ -85,7 +85,7 @@ class MembershipManager:
         self._session_timeout_ms = session_timeout_ms
         self._tasks = tasks
         self.heartbeat_interval_s = session_timeout_ms / 1000 / HEARTBEATS_PER_SESSION
-        self._timeout_s = session_timeout_ms / 1000 * PROMPT_FRACTION
+        self._timeout_s = session_timeout_ms / 1000 * HEARTBEAT_TIMEOUT_FRACTION
         self._detector = FailureDetector(self._timeout_s)
         self._wakeup = asyncio.Event()
         self._fence_task: asyncio.Task[None] | None = None
@@ -113,7 +113,7 @@ class MembershipManager:
     async def leave(self) -> None:
         """End the writer, so that other brokers need not wait for its session to expire. Idempotent and bounded."""
         must_fence, self._may_be_live = self._may_be_live and self._writer.failure is None, False
-        self._writer.fail(WriterFenced("the broker is shutting down"))  # gives up the lease before others take over
+        self._writer.fail(WriterFenced("the broker is shutting down"))  # ends the lease before others take over
         if must_fence:
             try:
                 async with asyncio.timeout(min(self._timeout_s, 2.0)):
@@ -179,6 +179,7 @@ class MembershipManager:
                     self.fenced_count += 1
                     logger.warning(
                         "fenced a broker whose session has expired node.id=%d timeout_ms=%d",
-                        *(member.node_id, member.session_timeout_ms),
+                        member.node_id,
+                        member.session_timeout_ms,
                     )
         self._wakeup.set()

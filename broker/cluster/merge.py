@@ -24,7 +24,7 @@ from odradek.broker.cluster import packs
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.cluster.packs import Slice, upload_slices
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
@@ -49,7 +49,6 @@ MAX_OVERDUE_SLICES: Final = 20_000
 MAX_BYTES_PER_SECOND: Final = 16 << 20
 MAX_CONCURRENT_DOWNLOADS: Final = 8
 MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
-_EXECUTOR: Final = "packs"
 
 
 class Merge(NamedTuple):
@@ -173,7 +172,7 @@ class SliceMerger:
         await self._find_overdue(partitions)
         batch: list[tuple[OwnedPartition, Merge]] = []
         batch_bytes = batch_slices = 0
-        async for owned in sliced(partitions, TimeSlice()):
+        async for owned in sliced(partitions):
             for merge in await self._plan(owned):
                 is_full = batch_bytes + merge.size > MAX_BATCH_BYTES or batch_slices >= MAX_BATCH_SLICES
                 if is_full:
@@ -247,14 +246,17 @@ class SliceMerger:
                 try:
                     content = await self._context.store.get_range(data_range(segment)._replace(size=size))
                     await self._context.executors.run_io(
-                        _EXECUTOR, partial(_append, segment, content, data, aborted_txns)
+                        packs.EXECUTOR, partial(_append, segment, content, data, aborted_txns)
                     )
                 except (RemoteObjectMissing, CorruptRemoteObject) as error:
                     if self._is_current(owned, merge):
                         self.damaged_ids.add(segment.segment_id)
                         logger.error(
                             "cannot merge a damaged remote segment partition=%s offset=%d key=%s reason=%s",
-                            *(owned.id, segment.base_offset, segment.pack_key, error),
+                            owned.id,
+                            segment.base_offset,
+                            segment.pack_key,
+                            error,
                         )
                     return None
         offsets = OffsetRange(inputs[0].base_offset, inputs[-1].end_offset)

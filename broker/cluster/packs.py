@@ -35,7 +35,7 @@ MIN_LINKED_CHUNK_BYTES: Final = 512 * 1024
 """The mean chunk size from which a large slice is linked. Reading it takes one request per chunk."""
 MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
 MAX_CONCURRENT_PACKS: Final = 4
-_EXECUTOR: Final = "packs"
+EXECUTOR: Final = "packs"
 
 
 class Slice(NamedTuple):
@@ -108,7 +108,7 @@ def link_slice(source: Slice, chunks: Sequence[StoredChunk], log: PartitionLog) 
 
 @asynccontextmanager
 async def upload_slices(context: ClusterContext, slices: Sequence[Slice]) -> AsyncIterator[UploadedPacks]:
-    """Upload slices in as few packs as is sensible. Register them inside the block; afterwards they count as orphans.
+    """Upload slices in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
         context: Provides the writer, the store and the executors.
@@ -121,7 +121,7 @@ async def upload_slices(context: ClusterContext, slices: Sequence[Slice]) -> Asy
     """
     entries = [_Entry(source, context.writer.next_segment_id()) for source in slices]
     if entries:
-        await context.executors.run_io(_EXECUTOR, partial(_locate, entries))
+        await context.executors.run_io(EXECUTOR, partial(_locate, entries))
     _raise_errors(entries)
     with ExitStack() as reservations:
         groups = _group([entry for entry in entries if entry.error is None])
@@ -195,7 +195,7 @@ class _Pack:
 
     async def upload(self, context: ClusterContext) -> None:
         async def stream() -> AsyncIterator[bytes]:
-            while data := await context.executors.run_io(_EXECUTOR, self._read):
+            while data := await context.executors.run_io(EXECUTOR, self._read):
                 yield data
             _raise_errors(self._entries)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.storage.env.clock import Clock
 
 logger: Final = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class TotalRetention:
         remaining = list(self._context.owned.values())
         while remaining:
             offsets: dict[OwnedPartition, int] = {}
-            async for owned in sliced(remaining, TimeSlice()):
+            async for owned in sliced(remaining):
                 if self._context.is_leading(owned):
                     log = owned.partition.log
                     if (offset := log.remote_retention_start_offset(self._clock.now_ms())) > log.log_start_offset:
@@ -63,5 +63,5 @@ class TotalRetention:
             owned.remote.replace(reversed(expired), ())
             self.expired_segment_count += len(expired)
             if owned.partition.log.increment_log_start_offset(offset):
-                logger.info("remote segments expired partition=%s log_start=%d", owned.id, offset)
+                logger.info("remote segments expired partition=%s log_start_offset=%d", owned.id, offset)
                 owned.partition.wake_waiters()

@@ -48,7 +48,9 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
                 await session.execute(resources.files(__package__).joinpath("schema.sql").read_text())
                 await session.execute(
                     "INSERT INTO odradek.cluster (cluster_id, schema_version, is_active) VALUES ($1, $2, $3)",
-                    *(cluster_id, SCHEMA_VERSION, is_active),
+                    cluster_id,
+                    SCHEMA_VERSION,
+                    is_active,
                 )
             row = await session.fetchrow("SELECT * FROM odradek.cluster")
         if row["schema_version"] != SCHEMA_VERSION:

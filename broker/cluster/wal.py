@@ -27,7 +27,6 @@ from typing import Final
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.wal_format import INLINE, DirectoryEntry, compute_checksum, encode_directory
 from odradek.broker.cluster.wal_limits import InlineBudget, WalCapacity
-from odradek.broker.cluster.wal_reader import CorruptWal, WalEntry, read_wal
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
@@ -41,8 +40,6 @@ from odradek.storage.errors import RemoteStorageError, StorageFailure
 from odradek.storage.log.upload import OffsetRange, StoredChunk
 from odradek.storage.remote.metadata import TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES, ChunkLocation
-
-__all__ = ["CorruptWal", "WalEntry", "WriteAheadLog", "read_wal"]
 
 logger: Final = logging.getLogger(__name__)
 
@@ -313,11 +310,11 @@ class WriteAheadLog:
 
     async def _upload(self, wal_object: _WalObject, key: str) -> bool:
         started_s = self._loop.time()
-        # Not only a timeout: a cancelled `put` first tries to discard its partial object.
+        # The timeout alone would fall back late, because a cancelled `put` first discards its partial object.
         timer = self._loop.call_later(UPLOAD_TIMEOUT_S, self._fall_back, wal_object, "the upload is too slow")
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-                # Unlike streams, bytes do not wait for other large uploads.
+                # Passed as bytes, because a streamed upload would wait for other large uploads.
                 await self._context.store.put(key, _join_entries(wal_object))
         except (RemoteStorageError, TimeoutError) as error:
             self._fall_back(wal_object, str(error) or "the upload is too slow")

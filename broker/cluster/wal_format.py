@@ -38,7 +38,7 @@ class DirectoryEntry(NamedTuple):
 
 
 def compute_checksum(data: bytes | bytearray | memoryview, previous: int = 0) -> int:
-    """Continue the CRC-32C `previous` over `data`. Keeps the GIL, which would take longer to get back."""
+    """Continue the CRC-32C `previous` over `data`. Holds the GIL, because reacquiring it would take longer."""
     return crc32c(data, previous, 0)
 
 

@@ -128,7 +128,7 @@ class IndexCache:
 
 
 class CacheDisks:
-    """The files of the chunk cache. No error in here takes a log directory offline.
+    """The files of the chunk cache. Their errors never take a log directory offline.
 
     Args:
         fs: A file system that does not use the disks' emergency space.

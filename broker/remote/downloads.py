@@ -358,7 +358,7 @@ class Downloader:
 
     def _record_failure(self, download: _Download, error: RemoteStorageError) -> None:
         if not is_readable(download.partition, download.segment):
-            return  # the objects were deleted during the download, and the waiters will find out why
+            return  # the objects were deleted during the download, which the waiters detect when they retry
         previous = self._failures.pop(download.key, None)
         backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S) if previous is None else previous.backoff
         self._failures[download.key] = _Failure(

@@ -31,7 +31,7 @@ def is_readable(partition: Partition, segment: RemoteSegment) -> bool:
     return listed is not None and listed.segment_id == segment.segment_id
 
 
-def _is_hole(partition: Partition, offset: int) -> bool:
+def _is_in_gap(partition: Partition, offset: int) -> bool:
     log = partition.log
     if partition.is_deleted or not log.log_start_offset <= offset < log.local_log_start_offset:
         return False
@@ -80,7 +80,7 @@ class ReadErrorReporter:
             if not damage.chunk_numbers:
                 self._clear(key)
 
-    def on_hole(self, partition: Partition, offset: int) -> RemoteStorageError:
+    def on_gap(self, partition: Partition, offset: int) -> RemoteStorageError:
         """Report that the catalog has no segment for an offset in the remote tier, and return the error to raise."""
         log = partition.log
         start_offset, reason = log.log_start_offset, "the catalog of remote segments is not available"
@@ -88,7 +88,7 @@ class ReadErrorReporter:
             start_offset = max(start_offset, log.remote.end_offset_before(offset))
             reason = f"the catalog has no segment for offset {start_offset}"
         key = (TopicIdPartition(partition.topic_id, *partition.tp), start_offset)
-        self._record(key, reason, partial(_is_hole, partition, start_offset))
+        self._record(key, reason, partial(_is_in_gap, partition, start_offset))
         return RemoteStorageError(reason)
 
     def expire(self) -> None:

@@ -196,7 +196,7 @@ class RemoteLogReader:
         while True:
             segment = None if log.remote is None else log.remote.find(offset)
             if segment is None:
-                raise self._errors.on_hole(partition, offset)
+                raise self._errors.on_gap(partition, offset)
             index = self._downloader.get_index(demand, segment, offset)
             if index is None:
                 return RemoteSlice()

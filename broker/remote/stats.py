@@ -41,7 +41,7 @@ class RemoteStats:
     """The reason, by partition and base offset, for each missing or corrupt segment that a read has found."""
     orphans_deleted: int = 0
     unknown_objects: int = 0
-    """The objects that the last sweep left alone because this cluster did not write them."""
+    """The objects that the last sweep kept because this cluster did not write them."""
     cache_bytes: int = 0
     pending_reads: int = 0
     copy_throttle_seconds: float = 0.0

@@ -20,8 +20,6 @@ from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, Rem
 from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_document
 from odradek.storage.remote.metadata import ObjectRange
 
-__all__ = ["ObjectInfo", "ObjectStore"]
-
 logger: Final = logging.getLogger(__name__)
 
 MAX_GET_BYTES: Final = 16 << 20
@@ -36,7 +34,7 @@ TRIM_INTERVAL_BYTES: Final = 64 << 20
 MIN_TRIM_RESIDENT_BYTES: Final = 128 << 20
 """A smaller process keeps its free pages, because releasing them delays requests and they are soon needed again."""
 ABORT_WAIT_S: Final = 2.0
-"""How long a failed or cancelled `put` waits for its partial object to be discarded, which then continues alone."""
+"""How long a failed or cancelled `put` waits for its partial object to be discarded. The abort continues afterwards."""
 
 
 class ObjectStore:

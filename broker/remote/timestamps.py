@@ -135,11 +135,11 @@ class RemoteTimestampSearch:
             raise LogClosed(f"offset {offset} of {partition.tp} was deleted during the search")
         segment = None if log.remote is None else log.remote.find(offset)
         if segment is None:
-            raise self._errors.on_hole(partition, offset)
+            raise self._errors.on_gap(partition, offset)
         return segment
 
     async def _iter_segments(self, partition: Partition) -> AsyncIterator[Sequence[RemoteSegment]]:
-        """Yield runs of adjacent segments from the log start to the current local log start. A hole is an error."""
+        """Yield runs of adjacent segments from the log start to the current local log start. A gap is an error."""
         offset = 0
         while (offset := max(offset, partition.log.log_start_offset)) < partition.log.local_log_start_offset:
             self._find_segment(partition, offset)

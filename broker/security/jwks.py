@@ -19,6 +19,8 @@ from urllib.parse import urlsplit
 
 import jwt
 
+from odradek.broker.runtime.backoff import Backoff
+
 logger = logging.getLogger(__name__)
 
 MAX_JWKS_BYTES = 1024 * 1024
@@ -102,8 +104,8 @@ class JwksCache:
         self._url = url
         self._listener = listener
         self._refresh_s = refresh_ms / 1000
-        self._min_backoff_s = max(retry_backoff_ms, 1) / 1000
-        self._max_backoff_s = max(retry_backoff_max_ms, 1) / 1000
+        max_backoff_s = max(retry_backoff_max_ms, 1) / 1000
+        self._backoff = Backoff(min(max(retry_backoff_ms, 1) / 1000, max_backoff_s), max_backoff_s)
         self._keys = load_keys(url) if urlsplit(url).scheme == "file" else []
         self._is_requested = asyncio.Event()
         self._is_idle = asyncio.Event()  # clear while a reload is requested or running
@@ -113,7 +115,7 @@ class JwksCache:
         """Return the keys with an id, or all keys for None. If there is none, reload if the rate limit permits."""
         if not self._select(key_id):
             if self._is_idle.is_set() and time.monotonic() >= self._next_request_s:
-                self._next_request_s = time.monotonic() + self._max_backoff_s
+                self._next_request_s = time.monotonic() + self._backoff.max_s
                 self._is_idle.clear()
                 self._is_requested.set()
             with suppress(TimeoutError):
@@ -126,7 +128,6 @@ class JwksCache:
 
     async def run(self) -> None:
         """Reload the keys until cancelled."""
-        backoff_s = 0.0
         while True:
             self._is_idle.clear()
             self._is_requested.clear()
@@ -135,17 +136,18 @@ class JwksCache:
                     self._keys = await self._load_in_thread()
             except (JwksError, TimeoutError) as failure:
                 self.failure_count += 1
-                if not backoff_s:
+                if not self._backoff.failure_count:
                     reason = str(failure) or "timed out"
                     logger.warning("cannot load JWKS, retrying listener=%s reason=%s", self._listener, reason)
-                backoff_s = min(max(2 * backoff_s, self._min_backoff_s), self._max_backoff_s)
+                delay_s = self._backoff.next_delay_s()
             else:
-                level = logging.INFO if backoff_s else logging.DEBUG
+                level = logging.INFO if self._backoff.failure_count else logging.DEBUG
                 logger.log(level, "loaded JWKS listener=%s keys=%d", self._listener, len(self._keys))
-                backoff_s = 0.0
+                self._backoff.reset()
+                delay_s = self._refresh_s
             self._is_idle.set()
             with suppress(TimeoutError):
-                async with asyncio.timeout(backoff_s or self._refresh_s):
+                async with asyncio.timeout(delay_s):
                     await self._is_requested.wait()
 
     def _load_in_thread(self) -> asyncio.Future[list[VerificationKey]]:

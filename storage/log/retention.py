@@ -282,7 +282,7 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
         state.stats.record_segment_deletion(reason.value, segment.size)
     deletion = detach_segments(state, deletable_segments)
     logger.info(
-        "segments expired partition=%s count=%d reasons=%s log_start=%d%s",
+        "segments expired partition=%s count=%d reasons=%s log_start_offset=%d%s",
         state.tp,
         count,
         ",".join(dict.fromkeys(reason.value for reason in decision.reasons)),

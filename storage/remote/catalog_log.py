@@ -50,7 +50,7 @@ DELETE_STARTED: Final = RemoteLogSegmentState.DELETE_SEGMENT_STARTED.value
 DELETE_FINISHED: Final = RemoteLogSegmentState.DELETE_SEGMENT_FINISHED.value
 
 MAX_WRITERS: Final = 1024
-"""The sweep leaves the objects of older writers alone."""
+"""The orphan sweep does not delete the objects of older writers."""
 SNAPSHOT_BATCH_RECORDS: Final = 256
 
 _MAGIC: Final = b"ODRK"

@@ -132,11 +132,6 @@ class RemoteLog:
             start_offset = segment.end_offset
         return True
 
-    def overlaps(self, start_offset: int, end_offset: int) -> bool:
-        """Return whether a segment contains any offset in [start_offset, end_offset)."""
-        index = bisect_right(self._segments, start_offset, key=_END_OFFSET)
-        return index < len(self._segments) and self._segments[index].base_offset < end_offset
-
     def find_gaps(self, start_offset: int, end_offset: int) -> Iterator[range]:
         """Yield the parts of [start_offset, end_offset) that no segment contains."""
         for segment in self._segments:
@@ -168,7 +163,7 @@ class RemoteLog:
         return bisect_left(self._spanning_aborts, offset, key=_MARKER_OFFSET)
 
     def replace(self, removed: Iterable[RemoteSegment], added: Iterable[RemoteSegment]) -> None:
-        """Remove and add segments. Only the catalog calls this.
+        """Remove and add segments, once the catalog has stored the same change.
 
         Args:
             removed: Listed segments to remove.

@@ -321,7 +321,7 @@ class RemoteLogManager:
             return False
         offset = log.remote_retention_start_offset(self._context.clock.now_ms())
         if offset > log.log_start_offset and log.increment_log_start_offset(offset):
-            logger.info("remote segments expired partition=%s log_start=%d", partition.tp, offset)
+            logger.info("remote segments expired partition=%s log_start_offset=%d", partition.tp, offset)
             partition.wake_waiters()
         return next(iter(log.remote)).end_offset <= log.log_start_offset
 

@@ -12,7 +12,8 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
-from odradek.broker.remote.store import ObjectInfo, ObjectStore
+from odradek.broker.remote.backend import ObjectInfo
+from odradek.broker.remote.store import ObjectStore
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.uuids import parse_uuid
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError

@@ -216,7 +216,7 @@ def plan_partition(
     for stored, manifest in reversed(complete):
         segment = manifest.segment
         offsets = range(segment.base_offset, segment.end_offset)
-        if remote.overlaps(offsets.start, offsets.stop):
+        if remote.overlapping(offsets.start, offsets.stop):
             unused.append((stored, segment, offsets))
             continue
         remote.replace((), (segment,))

@@ -19,7 +19,8 @@ from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.merge import plan_merges
 from odradek.broker.cluster.packs import Slice, plan_slices, upload_slices
 from odradek.broker.cluster.schema import ensure_schema
-from odradek.broker.cluster.wal import WriteAheadLog, read_wal
+from odradek.broker.cluster.wal import WriteAheadLog
+from odradek.broker.cluster.wal_reader import read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.tasks import TaskOwner

@@ -17,8 +17,9 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import ClusterDatabase, WalRow
 from odradek.broker.cluster.errors import WriterFenced
 from odradek.broker.cluster.schema import ensure_schema
-from odradek.broker.cluster.wal import CorruptWal, WriteAheadLog, read_wal
+from odradek.broker.cluster.wal import WriteAheadLog
 from odradek.broker.cluster.wal_format import decode_directory
+from odradek.broker.cluster.wal_reader import CorruptWal, read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
 from odradek.broker.partition.errors import NotEnoughReplicas, NotLeader, UnknownPartition
