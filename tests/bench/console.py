@@ -43,6 +43,7 @@ PAGES = {
     "topics": "/topics",
     "groups": "/groups",
     "topic": "/topics/t0",
+    "retention": "/topics/t0/retention?offset=0",
     "group": "/groups/group0",
     "records": "/topics/t0/records",
     "record": "/topics/t0/record?partition=0&offset=1",

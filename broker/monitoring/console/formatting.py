@@ -105,16 +105,6 @@ def format_milliseconds(value_ms: int) -> str:
     return format_time_until(value_ms, 0).partition(f" 0{_NBSP}")[0]
 
 
-def explain_setting(value: str, name: str) -> str:
-    """Return a readable form of a config value whose name ends in a unit, or else an empty string."""
-    unit = name.rpartition(".")[2]
-    if unit not in ("ms", "bytes") or not value.removeprefix("-").isdecimal():
-        return ""
-    if int(value) < 0:
-        return "unlimited" if value == "-1" else "same as the total"
-    return format_milliseconds(int(value)) if unit == "ms" else format_bytes(int(value))
-
-
 def format_timestamp(time_ms: int) -> str:
     """Format epoch milliseconds as a UTC date and time."""
     return _utc(time_ms).strftime("%Y-%m-%d %H:%M:%S")

@@ -401,8 +401,10 @@ class SettingRow(NamedTuple):
 
     name: str
     value: str
+    meaning: str
+    """The value in readable units, or an empty string."""
     source: str
-    is_overridden: bool
+    is_override: bool
 
 
 class HostedTopic(NamedTuple):

@@ -48,7 +48,6 @@ ENVIRONMENT.filters.update(
     bytes=formatting.format_bytes,
     compact_number=formatting.format_compact_count,
     duration=formatting.format_duration,
-    explain_setting=formatting.explain_setting,
     iso_timestamp=formatting.format_iso_timestamp,
     milliseconds=formatting.format_milliseconds,
     number=formatting.format_count,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain
-from urllib.parse import parse_qsl
 
-from odradek.broker.metadata.image import TOPIC_RESOURCE
+from odradek.broker.monitoring.console.actions.settings import describe_settings
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.monitoring.console.model import (
     GroupDetail,
@@ -26,6 +25,7 @@ from odradek.broker.monitoring.console.pagination import (
     ResultPage,
     paginate,
     parse_list_query,
+    parse_params,
     sorted_slice,
 )
 from odradek.broker.monitoring.console.peers import read_from, read_from_all
@@ -44,18 +44,9 @@ from odradek.broker.monitoring.console.rendering import render
 from odradek.broker.monitoring.http.server import HttpError
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
-from odradek.config.resolver import ConfigSource
-from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 
 NOT_FOUND = "404 Not Found"
 MAX_NUMBER_DIGITS = 19
-_SOURCE_NAMES = {
-    ConfigSource.DYNAMIC_TOPIC: "topic override",
-    ConfigSource.DYNAMIC_BROKER: "dynamic broker setting",
-    ConfigSource.DYNAMIC_DEFAULT_BROKER: "dynamic cluster default",
-    ConfigSource.STATIC_BROKER: "broker config file",
-    ConfigSource.DEFAULT: "default",
-}
 _SUMMED_FIELDS = [
     "segment_count",
     "size_bytes",
@@ -78,7 +69,14 @@ async def show_topics(page: PageContext) -> PageRenderers:
         return paginate(merge_topics(*results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
 
     return PageRenderers(
-        lambda: render("topics.html", broker=broker, page=result_page(), missing_brokers=missing_brokers), result_page
+        lambda: render(
+            "topics.html",
+            broker=broker,
+            page=result_page(),
+            missing_brokers=missing_brokers,
+            has_actions=page.user.has_data_access,
+        ),
+        result_page,
     )
 
 
@@ -163,28 +161,21 @@ async def _read_settings(page: PageContext) -> tuple[SettingRow, ...] | None:
     """Return None if the user may not describe the settings, and no rows if they are unavailable."""
     if not page.user.is_authorized(TOPIC_DESCRIBE_CONFIGS, page.name):
         return None
-    resource = DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=page.name, configuration_keys=None)
     try:
-        (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource]))).results
+        settings = await describe_settings(page) or {}
     except HttpError:
         return ()
-    values = {entry.name: entry.value or "" for entry in result.configs}
+    values = {name: setting.value for name, setting in settings.items()}
     relevant = {"cleanup.policy", "retention.ms", "retention.bytes", "segment.ms", "segment.bytes"}
     if "compact" in values.get("cleanup.policy", ""):
         relevant |= {"min.compaction.lag.ms", "max.compaction.lag.ms", "delete.retention.ms"}
     if values.get("remote.storage.enable") == "true" or page.components.cluster is not None:
         relevant |= {"local.retention.ms", "local.retention.bytes"}
-    rows = (
-        SettingRow(
-            name=entry.name,
-            value=values[entry.name],
-            source=_SOURCE_NAMES[entry.config_source],
-            is_overridden=entry.config_source == ConfigSource.DYNAMIC_TOPIC,
-        )
-        for entry in result.configs
+    return tuple(
+        SettingRow(name, setting.value, setting.explain(setting.value), setting.source, setting.is_override)
+        for name, setting in settings.items()
+        if setting.is_override or name in relevant
     )
-    shown = (row for row in rows if row.is_overridden or row.name in relevant)
-    return tuple(sorted(shown, key=lambda row: (not row.is_overridden, row.name)))
 
 
 async def show_retention(page: PageContext) -> PageRenderers:
@@ -193,7 +184,7 @@ async def show_retention(page: PageContext) -> PageRenderers:
     if not page.user.is_authorized(TOPIC_DESCRIBE_CONFIGS, page.name, is_audited=True):
         raise HttpError("403 Forbidden", "deletion times reveal the topic's settings, so they require DESCRIBE_CONFIGS")
     page_number = parse_list_query(page.request.query, KEEP_ORDER).page
-    params = dict(parse_qsl(page.request.query))
+    params = parse_params(page.request.query)
     partition, offset = _parse_number(params, "partition") or 0, _parse_number(params, "offset")
     leader = page.client.find_leader(page.name, partition)
     partition_count = len(page.client.image.topics_by_name[page.name].partitions)
@@ -227,7 +218,13 @@ async def show_group(page: PageContext) -> PageRenderers:
     offsets = await _add_lag_seconds(page, detail, query)
     shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
     return PageRenderers(
-        lambda: render("group.html", page=_paginate_offsets(offsets, query), **shown._asdict()), lambda: shown
+        lambda: render(
+            "group.html",
+            page=_paginate_offsets(offsets, query),
+            has_actions=page.user.has_data_access,
+            **shown._asdict(),
+        ),
+        lambda: shown,
     )
 
 

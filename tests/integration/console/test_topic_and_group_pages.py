@@ -14,6 +14,7 @@ from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DE
 from tests.integration.console.conftest import TIMEOUT_S
 from tests.integration.console.deployments import Deployment
 from tests.support.raw_client import eventually
+from tests.support.share_queue import ShareQueue
 
 TOPIC, DESCRIBE_ONLY, HIDDEN = "pages-orders", "pages-plain", "hidden-pages"
 GROUPS = {"pages-a": "classic", "pages-b": "consumer"}
@@ -49,8 +50,8 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
     page.goto(f"/topics?q={TOPIC}")
     expect(page.locator("#topics-table").get_by_role("cell", name="20", exact=True)).to_be_visible()
     page.get_by_role("link", name=TOPIC).click()
-    expect(page.get_by_role("row", name="retention.ms 86400000")).to_contain_text("topic override")
-    expect(page.get_by_role("row", name="segment.ms")).to_contain_text("default")
+    expect(page.get_by_role("row", name="retention.ms 86400000")).to_contain_text("This topic")
+    expect(page.get_by_role("row", name="segment.ms")).to_contain_text("Default")
     for group_id in GROUPS:
         expect(page.get_by_role("row", name=f"{group_id} 12")).to_be_visible()
     assert (HIDDEN in page.content()) != deployment.is_secured
@@ -84,3 +85,15 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
         expect(page.locator("#settings")).to_contain_text("requires DESCRIBE_CONFIGS")
         paths = (f"/topics/{DESCRIBE_ONLY}/retention", f"/topics/{HIDDEN}/retention", f"/groups/{HIDDEN}")
         assert [page.request.get(path).status for path in paths] == [403, 404, 404]
+
+
+def test_share_group(deployment: Deployment, user_page: Page) -> None:
+    name = "pages-queue"
+    deployment.allow(name, TOPIC_DESCRIBE, GROUP_DESCRIBE)
+    with ShareQueue(deployment.nodes[0], name) as queue:
+        queue.append(5)
+        queue.consumer().poll()
+        user_page.goto(f"/topics/{name}")
+        user_page.get_by_role("row", name=f"{name} 5").get_by_role("link").click()
+        expect(user_page.get_by_role("row", name=f"{name} 0 5 0")).to_be_visible()
+        expect(user_page.locator("#members-table")).to_contain_text(f"{name}: 0")

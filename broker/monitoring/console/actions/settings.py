@@ -19,7 +19,7 @@ from odradek.broker.monitoring.console.actions.forms import (
     send_action,
 )
 from odradek.broker.monitoring.console.context import PageContext, PageRenderers
-from odradek.broker.monitoring.console.formatting import format_bytes, format_duration
+from odradek.broker.monitoring.console.formatting import format_bytes, format_milliseconds
 from odradek.broker.monitoring.http.server import HttpError, HttpResponse
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS
 from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, OneOf, format_value
@@ -88,7 +88,7 @@ class Setting(NamedTuple):
         if not value.isdecimal() or int(value) < 1000:
             return ""
         if name.endswith(".ms"):
-            return _format_ms(int(value))
+            return format_milliseconds(int(value))
         return format_bytes(int(value)) if name.endswith(".bytes") else ""
 
 
@@ -96,7 +96,7 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /topics/NAME/settings. With the parameter `setting`, it is the form for that setting."""
     topic, form = require_topic(page), await read_form(page)
     denial = find_denial(page, TOPIC_ALTER_CONFIGS, topic.name)
-    settings = await _describe_settings(page)
+    settings = await describe_settings(page)
     if settings is None:
         reason = f"{page.user.principal} needs the DESCRIBE_CONFIGS permission on the topic {topic.name} for this."
         return page.page("settings.html", name=topic.name, settings=None, denial=reason)._replace(
@@ -133,8 +133,12 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
     return await handle_form(page, form, submit, "setting.html", setting=setting, denial=denial)
 
 
-async def _describe_settings(page: PageContext) -> dict[str, Setting] | None:
-    """Return the topic's settings by name, or None if the user may not describe them."""
+async def describe_settings(page: PageContext) -> dict[str, Setting] | None:
+    """Return the topic's settings by name, or None if the user may not describe them.
+
+    Raises:
+        HttpError: The broker is not ready, or the topic has just been deleted (503).
+    """
     resource = DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=page.name, configuration_keys=None)
     (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource], include_synonyms=True))).results
     if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
@@ -170,11 +174,6 @@ def _to_setting(entry: Any) -> Setting:
     )
 
 
-def _format_ms(duration_ms: int) -> str:
-    largest, *rest = format_duration(duration_ms / 1000).split(" ")
-    return " ".join([largest, *(term for term in rest if not term.startswith("0"))])
-
-
 def find_data_loss(name: str, value: str, current: Mapping[str, str]) -> str:
     """Return which records a change makes the broker delete, or an empty string.
 
@@ -202,7 +201,7 @@ def find_data_loss(name: str, value: str, current: Mapping[str, str]) -> str:
         and 0 <= new < (old if old >= 0 else math.inf)
     ):
         if name == "retention.ms":
-            return f"Segments whose newest record is older than {_format_ms(new)} will be deleted."
+            return f"Segments whose newest record is older than {format_milliseconds(new)} will be deleted."
         return f"The oldest segments of each partition that is larger than {format_bytes(new)} will be deleted."
     if name in ("delete.retention.ms", "min.compaction.lag.ms") and "compact" in policies and new < old:
         return f"Compaction will delete {'tombstones' if name.startswith('delete') else 'replaced records'} sooner."
