@@ -5,6 +5,7 @@ Mirrors Kafka's ShareCoordinatorService.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from operator import methodcaller
@@ -126,9 +127,12 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                 if is_write
                 else api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE
             )
-            state: ShareState = await self._runtime.execute(
-                partition, methodcaller(OPERATIONS[api_key], key, request), is_batchable=is_write
-            )
+            for index, part in enumerate(shard.split_write(key, request) if is_write else [request]):
+                if index:
+                    await asyncio.sleep(0)
+                state: ShareState = await self._runtime.execute(
+                    partition, methodcaller(OPERATIONS[api_key], key, part), is_batchable=is_write
+                )
             if needs_flush:
                 await self._log.flush(partition)
         except (PartitionError, StorageError):

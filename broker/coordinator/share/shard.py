@@ -27,6 +27,7 @@ from odradek.broker.coordinator.share.state import (
     ShareState,
     StateBatch,
     combine_batches,
+    split_update,
 )
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
@@ -257,6 +258,11 @@ class ShareCoordinatorShard:
             key.group_id, log.tp, state.end_offset, end_offset,
         )  # fmt: skip
         return state.truncate_to(end_offset)
+
+    def split_write(self, key: SharePartitionKey, request: ShareState) -> list[ShareState]:
+        """Return writes that are together equivalent to `request`, each short enough for one event loop iteration."""
+        entry = self._entries.get(key)
+        return [request] if entry is None else split_update(entry.state.batches, request)
 
     def has_start_offset(self, key: SharePartitionKey) -> bool:
         """Return whether `share.auto.offset.reset` has been applied to a share-partition, or is not needed."""

@@ -142,6 +142,26 @@ def combine_batches(stored: Sequence[StateBatch], updates: Sequence[StateBatch],
     return batches
 
 
+def split_update(stored: Sequence[StateBatch], update: ShareState) -> list[ShareState]:
+    """Split an update into equivalent ones that each overlap about MAX_WRITE_BATCHES of the `stored` batches."""
+    if len(stored) <= MAX_WRITE_BATCHES:
+        return [update]
+    parts: list[list[StateBatch]] = [[]]
+    remaining = MAX_WRITE_BATCHES
+    for batch in _flatten(update.batches):
+        begin, end = (bisect_left(stored, offset, key=_last_offset) for offset in batch[:2])
+        first = batch.first_offset
+        while end - begin > remaining:
+            begin += remaining
+            last = stored[begin].last_offset
+            parts[-1].append(batch._replace(first_offset=first, last_offset=last))
+            parts.append([])
+            first, remaining = last + 1, MAX_WRITE_BATCHES
+        remaining -= end - begin
+        parts[-1].append(batch._replace(first_offset=first))
+    return [update._replace(batches=part) for part in parts]
+
+
 def _flatten(updates: Sequence[StateBatch]) -> list[StateBatch]:
     """Return equivalent updates that are sorted and disjoint."""
     pending = sorted(updates, reverse=True)

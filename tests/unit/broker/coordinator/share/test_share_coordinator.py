@@ -309,6 +309,23 @@ async def test_state_is_bounded(rig: Rig) -> None:
     await rig.accept(1)
 
 
+async def test_a_range_over_many_stored_batches_is_merged_in_steps(rig: Rig) -> None:
+    total = 6 * MAX_WRITE_BATCHES
+    stored = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(total)]
+    await rig.persister.write(KEY, ShareState(2, batches=stored))
+    updates = [StateBatch(5, 2 * total, ACKNOWLEDGED, 1), StateBatch(1, 9, ACKNOWLEDGED, 1)]
+    write = asyncio.ensure_future(rig.persister.write(KEY, ShareState(2, batches=updates)))
+    [shard] = rig.coordinator.shards()
+    previous = total
+    while not write.done():
+        await asyncio.sleep(0)
+        count = len(shard.read(KEY, ShareState(leader_epoch=-1)).response.batches)
+        assert previous - count <= 2 * MAX_WRITE_BATCHES
+        previous = count
+    await write
+    assert (await rig.reload()).batches == [stored[0], StateBatch(1, 2 * total, ACKNOWLEDGED, 1)]
+
+
 class LoopbackPeers:
     """Passes encoded requests to the handler of another coordinator."""
 
