@@ -36,6 +36,7 @@ from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
 from odradek.broker.runtime.request_errors import RequestErrorLog
+from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import BrokerConfig
@@ -143,6 +144,7 @@ class MonitoredComponents:
             self.partitions.topic_stats, self.stats, self.loop_monitor, self.clock.monotonic_ns
         )
         self.recent_logs = RecentLogHandler()
+        self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
         self.request_errors = RequestErrorLog(self.clock.now_ms)
         self.peer_offsets = None if self.cluster is None else self.cluster.peer_offsets

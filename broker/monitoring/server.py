@@ -114,6 +114,7 @@ class MonitoringServer:
         self._components.loop_monitor.stop()
         self._components.recent_logs.close()
         await self._server.close()
+        await self._components.console_tasks.close()
         await self._metrics.close()
 
     async def stop_lag_monitor(self) -> None:

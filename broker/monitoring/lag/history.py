@@ -145,6 +145,7 @@ class LagHistory:
         self._peers = peers
         self._clock = clock
         self._groups: dict[str, _GroupHistory] = {}
+        self.partition_count = 0  # the committed offsets in the latest sample
 
     def group_ids(self) -> list[str]:
         """Return the groups that have samples."""
@@ -193,7 +194,7 @@ class LagHistory:
                 history = histories[group.group_id] = self._groups.get(group.group_id) or _GroupHistory()
                 history.add_sample(positions, now_ms)
             await time_slice.count_item_and_maybe_yield()
-        self._groups = histories
+        self._groups, self.partition_count = histories, partition_count
 
 
 def _add_up(columns: Iterable[Sequence[float]]) -> list[int]:

@@ -6,6 +6,7 @@ The findings do not depend on the user, so concurrent and closely following requ
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
@@ -34,6 +35,9 @@ from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.runtime.slicing import collect, sliced
 
 CACHE_NS = 1_000_000_000
+MAX_AWAITED_SIZE = 2_000
+"""With more partitions and committed offsets, a page shows the previous findings instead of waiting for new ones."""
+MAX_STALE_NS = 60_000_000_000
 MAX_PEER_ISSUES = 2_000
 UPLOAD_BACKLOG_MS = 30 * 60_000
 BLOCKED_DELIVERY_MS = 30 * 86_400_000
@@ -41,8 +45,8 @@ BLOCKED_DELIVERY_MS = 30 * 86_400_000
 
 @dataclass
 class _Cache:
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    expiry_ns: int | None = None
+    refresh: asyncio.Task[None] | None = None
+    refreshed_ns: float = -math.inf
     findings: list[Finding] = field(default_factory=list)
 
 
@@ -52,10 +56,17 @@ _caches: WeakKeyDictionary[MonitoredComponents, _Cache] = WeakKeyDictionary()
 async def diagnose(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
     """Return the problems in `components` that `user` may see, except for those of `check_broker`."""
     cache = _caches.setdefault(components, _Cache())
-    async with cache.lock:
-        if cache.expiry_ns is None or components.clock.monotonic_ns() >= cache.expiry_ns:
-            cache.findings = await _find_problems(components)
-            cache.expiry_ns = components.clock.monotonic_ns() + CACHE_NS
+
+    async def refresh() -> None:
+        cache.findings = await _find_problems(components)
+        cache.refreshed_ns = components.clock.monotonic_ns()
+
+    if (age_ns := components.clock.monotonic_ns() - cache.refreshed_ns) >= CACHE_NS:
+        if cache.refresh is None or cache.refresh.done():
+            cache.refresh = components.console_tasks.spawn("diagnosis", refresh())
+        size = len(components.partitions) + components.lag_history.partition_count
+        if size <= MAX_AWAITED_SIZE or age_ns > MAX_STALE_NS:
+            await asyncio.shield(cache.refresh)
     return await _to_issues(cache.findings, user)
 
 
