@@ -30,7 +30,15 @@ from tests.support.tiered import create_tiered_topic, tiered_properties
 
 pytestmark = pytest.mark.browser
 
-PAGES = ("/", "/topics", "/groups", "/topics/orders", "/topics/reminders", "/groups/billing")
+PAGES = (
+    "/",
+    "/topics",
+    "/groups",
+    "/topics/orders",
+    "/topics/reminders",
+    "/topics/orders/retention?offset=1",
+    "/groups/billing",
+)
 REFRESH_NOW = "document.dispatchEvent(new Event('visibilitychange'))"
 PHONE = {"width": 360, "height": 740}
 
