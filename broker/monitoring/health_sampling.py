@@ -61,7 +61,7 @@ async def sample_health_periodically(components: MonitoredComponents) -> None:
     if components.lifecycle.current_phase != "running":
         return
     await sample_health(components)
-    if components.lag_history.group_ids():
+    if components.lag_history.has_lag():
         await components.read_lag()  # otherwise records with old timestamps would look like a lag
 
 

@@ -106,7 +106,8 @@ class BrokerProcess:
     def leader_of(self, topic: str, partition: int = 0) -> BrokerProcess:
         """Return the node that leads a partition."""
         with RoutingClient((self.host, self.port)) as client:
-            return self.nodes[client.find_leader(topic, partition).node_id - 1]
+            node_id = client.find_leader(topic, partition).node_id
+        return self if node_id == self.node_id else self.nodes[node_id - 1]
 
     def coordinator_of(self, key: str, key_type: int = GROUP_KEY) -> BrokerProcess:
         """Return the node that coordinates a group or transactional id."""

@@ -31,7 +31,8 @@ class ShiftedClock:
         self._path = directory / "shift"
         self._path.write_bytes(_NANOSECONDS.pack(0))
         (directory / "sitecustomize.py").write_text(_SHIM.format(path=str(self._path), size=_NANOSECONDS.size))
-        self.environment = {"PYTHONPATH": os.pathsep.join((str(directory), str(ROOT)))}
+        paths = (str(directory), str(ROOT), os.environ.get("PYTHONPATH"))
+        self.environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
     def set(self, shift_s: float) -> None:
         """Set the offset from the system clock."""

@@ -8,6 +8,7 @@ that a group consumes.
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
@@ -151,9 +152,18 @@ class LagHistory:
         """Return the groups that have samples."""
         return list(self._groups)
 
+    def has_lag(self) -> bool:
+        """Return whether any group had a lag in the latest sample."""
+        return any(topic.stalled for group in self._groups.values() for topic in group.topics.values())
+
     def topics(self, group_id: str) -> Mapping[str, TopicLagHistory]:
         """Return a group's history by topic, which the caller must not modify."""
         return self._groups[group_id].topics if group_id in self._groups else {}
+
+    def count_samples_since(self, group_id: str, time_ms: int) -> int:
+        """Return how many samples of the group `group_id` are newer than `time_ms`."""
+        times_ms = self._groups[group_id].times_ms if group_id in self._groups else ()
+        return len(times_ms) - bisect_right(times_ms, time_ms)
 
     def samples(self, group_id: str, is_visible: Callable[[str], bool] = bool) -> list[LagSample]:
         """Return a group's samples, oldest first, summed over the topics for which `is_visible` returns true."""

@@ -145,13 +145,13 @@ def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
 
 
 def _check_speed(consumption: Consumption) -> Finding | None:
-    lags = consumption.recent_lags
+    lags = [*consumption.recent_lags, sum(each.lag for each in consumption.partitions)]
     partitions = [each for each in consumption.partitions if not each.may_be_marker]
     seconds = max((each.lag_seconds or 0 for each in partitions), default=0)
-    if not lags or min(lags) <= 0:
+    if len(lags) == 1 or min(lags) <= 0:
         return None
     middle = len(lags) // 2
-    is_growing = middle > 0 and min(lags[middle:]) > min(lags[:middle]) and lags[-1] > 1.1 * lags[0]
+    is_growing = min(lags[middle:]) > min(lags[:middle]) and lags[-1] > 1.1 * lags[0]
     if consumption.idle_ms is None:  # the age of a share group's records is unknown
         is_slow = is_growing and lags[-1] > 1.5 * lags[0] and lags[-1] > 1_000
     else:

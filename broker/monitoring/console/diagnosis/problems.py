@@ -79,12 +79,12 @@ class Problem(Enum):
         _ERROR,
         "PartitionsOffline",
         "The log is in an offline directory, missing or damaged, so clients can neither produce nor consume.",
-        "Fix the log directory, or search the broker log for “partition offline”. Then restart the broker.",
+        "Fix the log directory, or run odradek repair as the guide “Recover from corruption” describes. Then restart.",
     )
     PARTITION_DAMAGED = ProblemType(
         _ERROR,
         "LogDamaged",
-        "Part of the log is corrupt. Consumers skip the damaged offsets, unless the partition is offline.",
+        "Part of the log is corrupt. Consumers skip the damaged offsets, and the log cannot be compacted or moved.",
         "Check the disk, then run odradek repair as the guide “Recover from corruption” describes.",
     )
     BATCHES_RESTORED = ProblemType(
@@ -169,8 +169,8 @@ class Problem(Enum):
     HANGING_TRANSACTION = ProblemType(
         _ERROR,
         "",
-        "No coordinator will ever end it, so read_committed consumers and compaction cannot get past it.",
-        "Abort it with Kafka's transaction tool:",
+        "No coordinator is going to end it, so read_committed consumers and compaction cannot get past it.",
+        "Confirm this with kafka-transactions.sh find-hanging, then abort it:",
     )
     LONG_TRANSACTION = ProblemType(
         _WARNING,

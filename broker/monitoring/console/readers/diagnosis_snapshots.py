@@ -13,6 +13,7 @@ from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.console.diagnosis.groups import (
+    GROWING_SECONDS,
     STUCK_MS,
     Consumer,
     Consumption,
@@ -24,11 +25,9 @@ from odradek.broker.monitoring.console.diagnosis.transactions import OpenTransac
 from odradek.broker.monitoring.console.model import RequestErrorRow
 from odradek.broker.monitoring.console.readers.groups import read_assignment
 from odradek.broker.monitoring.console.readers.request_errors import read_all_request_errors
-from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.storage.types import TopicPartition
 
-TREND_SAMPLES = STUCK_MS // LAG_SAMPLE_INTERVAL_MS + 1
 MIN_ERROR_COUNT = 3
 MAX_CLIENT_ID_LENGTH = 120
 MAX_PEER_PARTITIONS = 1_000
@@ -89,6 +88,8 @@ class ConsumptionReader:
 
     async def read(self) -> AsyncIterator[Consumption]:
         """Yield a snapshot for each group and topic with a lag."""
+        if not self._components.lag_history.has_lag():
+            return
         snapshot = await self._components.read_lag()
         shards = self._coordinators.groups.shards()
         groups = {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
@@ -110,19 +111,26 @@ class ConsumptionReader:
                 lags[group_id, topic].append(self._add_log_state(group_id, topic, partition))
         await self._add_peer_transactions(lags)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
-            group, history = groups[group_id][1], self._components.lag_history.topics(group_id).get(topic)
+            group = groups[group_id][1]
             last_commit_ms = 1000 * (last_commits.get((group_id,)) or 0)
-            has_trend = history is not None and len(history.lags) >= TREND_SAMPLES
+            needs_trend = group.group_type == "share" or any((p.lag_seconds or 0) > GROWING_SECONDS for p in partitions)
             consumption = Consumption(
                 group_id=group_id,
                 topic=topic,
                 partitions=partitions,
                 member_count=len(group.members),
                 idle_ms=None if group.group_type == "share" else int(self._now_ms - last_commit_ms),
-                recent_lags=history.lags[-TREND_SAMPLES:] if history is not None and has_trend else (),
+                recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
             )
             stuck = find_stuck(partitions)
             yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
+
+    def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
+        """Return the samples that cover the last STUCK_MS, or none if the history is shorter."""
+        history = self._components.lag_history
+        series = history.topics(group_id).get(topic)
+        count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
+        return () if series is None or len(series.lags) < count else series.lags[-count:]
 
     def _add_log_state(self, group_id: str, topic: str, lag: PartitionLag) -> PartitionLag:
         history = self._components.lag_history.topics(group_id).get(topic)

@@ -129,9 +129,10 @@ def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
 
 
 def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
-    offline = dict.fromkeys(components.partitions.list_offline(), "")
+    damaged = find_damaged_partitions(components)
+    offline = {tp: damaged.pop(tp, "") for tp in components.partitions.list_offline()}
     yield from _by_topic(Problem.PARTITIONS_OFFLINE, "{} cannot be served", offline)
-    yield from _by_topic(Problem.PARTITION_DAMAGED, "The log of {} is damaged", find_damaged_partitions(components))
+    yield from _by_topic(Problem.PARTITION_DAMAGED, "The log of {} is damaged", damaged)
     stalled = {partition.tp: "" for partition in components.delivery_scheduler.stalled_partitions}
     yield from _by_topic(Problem.DELIVERY_STUCK, "Scheduled delivery is stalled on {}: its log cannot be read", stalled)
     if count := components.log_manager.stats.restored_batches:
