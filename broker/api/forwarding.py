@@ -10,8 +10,8 @@ controllers, and the principal is plain UTF-8. See KIP-590 and docs/design/adr/0
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable
-from contextlib import closing
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
@@ -118,13 +118,14 @@ class RequestForwarder:
             if len(reply) > MAX_RESPONSE_BYTES:
                 raise ForwardingError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
             return reply
-        reader, writer = await asyncio.open_connection(sock=self._socket_server.connect_in_process(principal, host))
-        with closing(writer):
-            writer.write(len(frame).to_bytes(SIZE_PREFIX_BYTES) + frame)
-            size = int.from_bytes(await reader.readexactly(SIZE_PREFIX_BYTES))
+        with self._socket_server.connect_in_process(principal, host) as sock:
+            sock.setblocking(False)
+            await asyncio.sleep(0)  # other clients wait for each step, so the steps are kept short
+            await asyncio.get_running_loop().sock_sendall(sock, len(frame).to_bytes(SIZE_PREFIX_BYTES) + frame)
+            size = int.from_bytes(await _receive(sock, SIZE_PREFIX_BYTES))
             if size > MAX_RESPONSE_BYTES:
                 raise ForwardingError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
-            return await reader.readexactly(size)
+            return await _receive(sock, size)
 
     async def _send_to_peer(self, frame: bytes, principal: str, host: str, node_id: int) -> bytes:
         if self._peers is None:
@@ -166,6 +167,17 @@ class RequestForwarder:
         except ForwardingError:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
         return EnvelopeResponse(response_data=response)
+
+
+async def _receive(sock: socket.socket, size: int) -> bytes:
+    """Read exactly `size` bytes, or raise EOFError."""
+    chunks = []
+    while size:
+        chunks.append(await asyncio.get_running_loop().sock_recv(sock, size))
+        if not chunks[-1]:
+            raise EOFError
+        size -= len(chunks[-1])
+    return b"".join(chunks)
 
 
 def _may_forward(context: RequestContext) -> bool:

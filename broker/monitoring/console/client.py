@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,7 @@ from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages.fetch import FetchRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.storage.types import TopicPartition
 
@@ -67,16 +69,18 @@ class ConsoleClient:
         if self._throttle_s:  # the broker would mute the connection, but each request has its own
             await asyncio.sleep(min(self._throttle_s, TIMEOUT_S))
         api_version = message.MAX_VERSION if version is None else version
+        # A search sends hundreds of fetches, whose records are not copied. A thread would cost more than it saves.
+        run = _run_inline if isinstance(message, FetchRequest) else self._run_in_executor
         try:
             frame = await forwarder.send(
-                await self._run_in_executor(partial(_encode_request, message, api_version)),
+                await run(partial(_encode_request, message, api_version)),
                 principal=self._user.principal,
                 host=self._user.host,
                 node_id=None if node_id == components.config.node_id else node_id,
             )
         except ForwardingError as error:
             raise HttpError(UNAVAILABLE, str(error)) from error
-        response = await self._run_in_executor(partial(_decode_response, message, api_version, frame))
+        response = await run(partial(_decode_response, message, api_version, frame))
         self._throttle_s = getattr(response, "throttle_time_ms", 0) / 1000
         return response
 
@@ -105,6 +109,10 @@ class ConsoleClient:
         if coordinator.error_code:
             raise HttpError(UNAVAILABLE, "the group coordinator is not available")
         return int(coordinator.node_id)
+
+
+async def _run_inline(call: Callable[[], Any]) -> Any:
+    return call()
 
 
 def _encode_request(message: Any, version: int) -> bytes:

@@ -282,6 +282,7 @@ class RecordScanner:
             self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
 
     async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> None:
+        await self._yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
         batches, end = await self._list_batches(result, remaining.end)
         if end <= offset:
