@@ -32,9 +32,15 @@ from tests.support.raw_client import RawClient, eventually, produce_values
 
 PARTS = ("search", "pages", "startup")
 SEARCH_PARTITIONS = 6
-BATCH_RECORDS = 56
-"""About 16 KiB, the default batch size of the Java producer."""
-DISTINCT_BATCHES = 300
+SMALL_BATCH_RECORDS, LARGE_BATCH_RECORDS = 56, 3300
+"""About 16 KiB and 1 MB, the default batch sizes of the Java producer and librdkafka."""
+SEARCH_TOPICS = {
+    "small": (CompressionType.NONE, SMALL_BATCH_RECORDS),
+    "small-zstd": (CompressionType.ZSTD, SMALL_BATCH_RECORDS),
+    "large": (CompressionType.NONE, LARGE_BATCH_RECORDS),
+    "large-lz4": (CompressionType.LZ4, LARGE_BATCH_RECORDS),
+}
+DISTINCT_RECORDS = 20_000
 NEEDLE = "customer-4711"
 PRODUCERS = {"1,000/s": 0.001, "back to back": 0.0}
 """The pause between requests, in seconds."""
@@ -57,14 +63,14 @@ def _get(broker: PinnedBroker, path: str, accept: str = "text/html") -> bytes:
         return bytes(response.read())
 
 
-def _build_batches(count: int, codec: int) -> list[bytes]:
+def _build_batches(count: int, codec: int, batch_records: int) -> list[bytes]:
     rows = [
         (each.key, each.value, [(name.decode(), value) for name, value in each.headers])
-        for each in records.generate(count * BATCH_RECORDS)
+        for each in records.generate(count * batch_records)
     ]
     now_ms = int(time.time() * 1000)
-    starts = range(0, len(rows), BATCH_RECORDS)
-    return [bytes(build_batch(rows[start : start + BATCH_RECORDS], codec=codec, timestamp=now_ms)) for start in starts]
+    starts = range(0, len(rows), batch_records)
+    return [bytes(build_batch(rows[start : start + batch_records], codec=codec, timestamp=now_ms)) for start in starts]
 
 
 # --- search
@@ -72,16 +78,15 @@ def _build_batches(count: int, codec: int) -> list[bytes]:
 
 def measure_search(directory: Path, options: argparse.Namespace) -> Iterator[Result]:
     """Search topics for the key of their oldest record, first on an idle broker and then next to a producer."""
-    record_count, seconds = (100_000, 0.5) if options.quick else (1_000_000, 1.5)
+    record_count, seconds = (100_000, 0.5) if options.quick else (1_000_000, 1.0)
     with contextlib.closing(PinnedBroker(directory / "search")) as broker:
         broker.start()
         with broker.connect() as client:
             client.create_topic("probe")
-        for codec in (CompressionType.NONE, CompressionType.ZSTD):
-            topic = codec.name.lower()
-            _fill_search_topic(broker, topic, codec, record_count)
+        for topic in SEARCH_TOPICS:
+            _fill_search_topic(broker, topic, record_count)
             durations = [_search(broker, topic) for _ in range(3)]
-            yield Result(f"{topic}: find a key in {record_count:,} records", "s", durations)
+            yield Result(f"{topic}: a key in {record_count:,} records", "s", durations)
             for name, pause_s in PRODUCERS.items():
                 idle, loaded = [], []
                 for _ in range(options.rounds):
@@ -95,12 +100,13 @@ def measure_search(directory: Path, options: argparse.Namespace) -> Iterator[Res
                 yield Result(f"  produce {name}: p99 ratio", "x", ratios, "<= 2")
 
 
-def _fill_search_topic(broker: PinnedBroker, topic: str, codec: int, record_count: int) -> None:
-    pool = itertools.cycle(_build_batches(DISTINCT_BATCHES, codec))
+def _fill_search_topic(broker: PinnedBroker, topic: str, record_count: int) -> None:
+    codec, batch_records = SEARCH_TOPICS[topic]
+    pool = itertools.cycle(_build_batches(DISTINCT_RECORDS // batch_records, codec, batch_records))
     with broker.connect() as client:
         client.create_topic(topic, SEARCH_PARTITIONS)
         client.append(topic, batches.build([batches.Record(b"{}", NEEDLE.encode())]), SEARCH_PARTITIONS - 1)
-        for _ in range(-(-record_count // (BATCH_RECORDS * SEARCH_PARTITIONS))):
+        for _ in range(-(-record_count // (batch_records * SEARCH_PARTITIONS))):
             _produce_to_all(client, topic, {partition: next(pool) for partition in range(SEARCH_PARTITIONS)})
     os.sync()  # writeback would disturb the latencies
 
@@ -162,7 +168,7 @@ def _measure_produce(broker: PinnedBroker, pause_s: float, seconds: float) -> li
 def measure_pages(directory: Path, options: argparse.Namespace) -> Iterator[Result]:
     """Request each page of a broker with 5,000 partitions and 1,000 groups, each with offsets for one topic."""
     topic_count, group_count = (10, 100) if options.quick else (5000 // PARTITIONS, 1000)
-    (batch,) = _build_batches(1, CompressionType.NONE)
+    (batch,) = _build_batches(1, CompressionType.NONE, SMALL_BATCH_RECORDS)
     with contextlib.closing(PinnedBroker(directory / "pages")) as broker:
         broker.start()
         with RawClient((broker.host, broker.port), timeout_s=60) as client:
@@ -238,11 +244,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.console", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="run the named parts")
     parser.add_argument("--quick", action="store_true", help="use a tenth of the data and two rounds")
-    parser.add_argument("--rounds", type=int, help="rounds per measurement (default: 4)")
+    parser.add_argument("--rounds", type=int, help="rounds per measurement (default: 3)")
     parser.add_argument("--baseline", default="b0437a7", help="a commit or a checkout (default: %(default)s)")
     parser.add_argument("--directory", help="data directory (default: the temporary directory)")
     options = parser.parse_args()
-    options.rounds = options.rounds or (2 if options.quick else 4)
+    options.rounds = options.rounds or (2 if options.quick else 3)
     if pinned_cores := cores():
         os.sched_setaffinity(0, {pinned_cores[0]})
     print(HEADING)

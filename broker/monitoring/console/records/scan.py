@@ -41,8 +41,11 @@ REQUEST_BYTES = 256 << 20
 """A request starts no further fetch after this time, or after fetching and decompressing this much."""
 BATCH_TIME_S = 5.0
 """A batch that takes longer to search is reported as unreadable."""
-SLICE_S = 0.00005
-MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 512 << 10
+MIN_SLICE_S, MAX_SLICE_S = 0.00005, 0.002
+BUSY_SLICE_RATIO = 0.25
+"""On a busy broker, a slice lasts this fraction of the time that other work took since the previous slice."""
+MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 128 << 10
+"""Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in `make bench-console`."""
 FIND_CHUNK_BYTES = 64 << 10
 MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES = 16 << 10, 128 << 10
 MAX_EMPTY_FETCHES = 3
@@ -199,8 +202,10 @@ class RecordScanner:
         return monotonic() >= self._deadline_s or self._bytes_read >= REQUEST_BYTES
 
     async def _yield(self) -> None:
+        paused_s = monotonic()
         await asyncio.sleep(0)
-        self._slice_end_s = monotonic() + SLICE_S
+        now_s = monotonic()
+        self._slice_end_s = now_s + min(max(BUSY_SLICE_RATIO * (now_s - paused_s), MIN_SLICE_S), MAX_SLICE_S)
 
     # --- the page and the remaining ranges
 

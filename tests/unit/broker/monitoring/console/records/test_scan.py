@@ -133,6 +133,16 @@ async def test_filters(parameters: dict[str, str], offsets: list[int]) -> None:
     assert [row.offset for row in rows] == offsets
 
 
+@pytest.mark.parametrize("start", ["", "oldest"])
+async def test_compacted_batches_keep_their_offsets(start: str) -> None:
+    section = b"".join(batches.encode_record(Record(), delta, 0) for delta in (2, 5))
+    log = [
+        batches.build([], section=section, count=2, last_offset_delta=9),
+        batches.build([], base_offset=10, last_offset_delta=9),
+    ]
+    assert sorted(row.offset for row in await FakeTopic(log).read(start=start)) == [2, 5]
+
+
 async def test_text_is_found_across_the_chunks_of_a_batch() -> None:
     log = [batches.from_values(bytes(scan.FIND_CHUNK_BYTES - n) + b"needle", base_offset=n) for n in range(20)]
     assert len(await FakeTopic(log).read(text="needle")) == 20
@@ -156,7 +166,7 @@ async def test_unreadable_batch_is_reported_and_skipped(damaged: bytes, start: s
 
 async def test_slow_batch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "BATCH_TIME_S", 0)
-    monkeypatch.setattr(scan, "SLICE_S", 0)
+    monkeypatch.setattr(scan, "MAX_SLICE_S", 0)
     (row,) = await FakeTopic([build_bomb("records", batches.ZSTD, 1000)]).read()
     assert row.error
 
