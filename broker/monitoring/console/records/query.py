@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
 from typing import NamedTuple
 from urllib.parse import urlencode
 
 from odradek.broker.monitoring.console.pagination import BAD_REQUEST, parse_params
 from odradek.broker.monitoring.http.server import HttpError
+from odradek.config.durations import parse_iso_datetime_ms
 from odradek.protocol.records.varint import encode_varint
 from odradek.protocol.records.view import RecordView
 
@@ -81,11 +81,10 @@ def parse_time_ms(text: str) -> int:
     text = text.strip()
     if text.isdigit():
         return parse_number(text, "time")
-    try:
-        time = datetime.fromisoformat(text.removesuffix(" UTC"))
-    except ValueError:
-        raise HttpError(BAD_REQUEST, "The time must look like 2026-01-31 14:05, or be epoch milliseconds.") from None
-    return max(round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000), 0)
+    time_ms = parse_iso_datetime_ms(text.removesuffix(" UTC"))
+    if time_ms is None:
+        raise HttpError(BAD_REQUEST, "The time must look like 2026-01-31 14:05, or be epoch milliseconds.")
+    return max(time_ms, 0)
 
 
 class RecordFilter:
