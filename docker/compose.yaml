@@ -19,6 +19,8 @@ services:
       KAFKA_ADVERTISED_LISTENERS: HOST://localhost:9092,PLAINTEXT://broker:19092
       KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: HOST:PLAINTEXT,PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
       KAFKA_INTER_BROKER_LISTENER_NAME: PLAINTEXT
+      # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
+      KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
     volumes:
       - data:/var/lib/kafka/data
     # Shorter interval than the image's health check, so that dependent services start sooner.

@@ -87,6 +87,7 @@ class SocketServer:
         self._page_loader = page_loader
         self._resources: dict[str, ConnectionResources] = {}  # by listener name; set by open()
         self.controller_listeners: tuple[ListenerConfig, ...] = ()  # set by bind()
+        self.inter_broker_listener: ListenerConfig  # set by bind()
         self._listening_sockets: list[tuple[socket.socket, ListenerConfig]] = []
         self._connections: dict[int, Connection] = {}
         self._close_callbacks: dict[int, Callable[[int], None]] = {}  # by connection id
@@ -154,6 +155,8 @@ class SocketServer:
             self._listening_sockets.append((sock, listener._replace(port=port, advertised_port=advertised_port)))
         bound = self.bound_listeners()
         self.controller_listeners = bound[len(self._config.listeners) :]
+        name = self._config.inter_broker_listener_name
+        self.inter_broker_listener = next((listener for listener in bound if listener.name == name), bound[0])
         return bound[: len(self._config.listeners)]
 
     def bound_listeners(self) -> tuple[ListenerConfig, ...]:
@@ -288,14 +291,6 @@ class SocketServer:
         self._counts_by_listener[connection.listener.name] += 1
         connection.start()
 
-    @property
-    def inter_broker_listener(self) -> ListenerConfig:
-        """The bound listener that other brokers connect to. Raises ConnectionRefusedError if none is bound."""
-        listeners, name = self.bound_listeners(), self._config.inter_broker_listener_name
-        if not listeners:
-            raise ConnectionRefusedError("the listeners are closed")
-        return next((listener for listener in listeners if listener.name == name), listeners[0])
-
     def connect_in_process(self, principal: str, host: str) -> socket.socket:
         """Open a connection over a socket pair, for a client that the caller has authenticated. Call after `open`.
 
@@ -312,6 +307,8 @@ class SocketServer:
         Raises:
             OSError: The listeners are closed, or there are no file descriptors.
         """
+        if not self._listening_sockets:
+            raise ConnectionRefusedError("the listeners are closed")
         listener = self.inter_broker_listener
         client_end, server_end = socket.socketpair()
         server_end.setblocking(False)

@@ -15,6 +15,8 @@ x-environment: &environment
   <<: *credentials
   AWS_ENDPOINT_URL: http://seaweedfs:8333
   PGPASSWORD: example-password
+  # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
+  KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
   KAFKA_ODRADEK_CLUSTER_POSTGRES_URL: postgresql://odradek@postgres:5432/odradek
   KAFKA_ODRADEK_OBJECT_STORE_URL: s3://odradek/cluster
   KAFKA_LISTENERS: HOST://:9092,PLAINTEXT://:19092,CONTROLLER://:9093

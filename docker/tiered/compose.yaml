@@ -22,6 +22,8 @@ services:
     environment:
       <<: *credentials
       AWS_ENDPOINT_URL: http://seaweedfs:8333
+      # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
+      KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
       KAFKA_REMOTE_LOG_STORAGE_SYSTEM_ENABLE: "true"
       KAFKA_ODRADEK_OBJECT_STORE_URL: s3://odradek/broker
       KAFKA_LISTENERS: HOST://:9092,PLAINTEXT://:19092,CONTROLLER://:9093

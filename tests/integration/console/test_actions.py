@@ -10,6 +10,7 @@ from urllib.parse import quote
 from playwright.sync_api import Page, expect
 
 from odradek.broker.security import acl
+from odradek.protocol.api_keys import ApiKey
 from tests.integration.console.deployments import Deployment
 from tests.support import batches
 from tests.support.raw_client import RawClient, eventually
@@ -149,3 +150,14 @@ def test_another_local_port_cannot_submit_a_form(unsecured_node: Deployment, pag
     page.goto("http://127.0.0.1:8080/")
     submit(page, "Go")
     expect(page.locator("body")).to_contain_text("not submitted from a page of this console")
+
+
+def test_host_name_is_checked_only_for_the_console(unsecured_node: Deployment, page: Page) -> None:
+    paths = {"/": 403, "/status.json": 403, "/topics/any/settings": 403, "/metrics": 200, "/readyz": 200}
+    headers = {"Host": "rebound.example"}
+    assert {path: page.request.get(unsecured_node.url + path, headers=headers).status for path in paths} == paths
+
+
+def test_envelope_is_not_advertised(deployment: Deployment) -> None:
+    with deployment.connect() as client:
+        assert ApiKey.ENVELOPE not in client.versions()

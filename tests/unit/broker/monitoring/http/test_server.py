@@ -64,11 +64,12 @@ class HttpHarness:
             **metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
             "/": self.echo,
             "/under/": self.echo,
+            "/form": self.echo_body,
             "/broken": self.fail,
             "/held": self.respond_when_allowed,
             "/large": self.respond_large,
         }
-        self.server = HttpServer(routes, NOT_FOUND_HINT)
+        self.server = HttpServer(routes, NOT_FOUND_HINT, form_routes=("/form", "/held"))
         self.registry = registry
         self.port = 0
         self.may_respond = asyncio.Event()
@@ -82,6 +83,9 @@ class HttpHarness:
 
     async def echo(self, request: HttpRequest) -> HttpResponse:
         return text_response(f"{request.path} {request.query}")
+
+    async def echo_body(self, request: HttpRequest) -> HttpResponse:
+        return text_response(request.body.decode())
 
     async def fail(self, request: HttpRequest) -> HttpResponse:
         raise ValueError("internal detail")
@@ -222,6 +226,40 @@ async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> 
     _, headers, _ = await harness.send(b"POST /metrics HTTP/1.1\r\n\r\n")
     assert headers[b"Allow"] == b"GET, HEAD"
     assert b"Allow" not in (await harness.get("/metrics"))[1]
+
+
+@pytest.mark.parametrize(
+    ("rest", "status", "body"),
+    [
+        (b"Content-Length: 4\r\n\r\na=bc", b"200", b"a=bc\n"),
+        (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n", b"200", b"a\n"),
+        (b"Content-Length: 5\r\n\r\na=bcd", b"413", b"the form exceeds 4 bytes\n"),
+        (b"Content-Length: 999999999\r\n\r\n", b"400", b""),
+    ],
+)
+async def test_form_body_is_limited(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, rest: bytes, status: bytes, body: bytes
+) -> None:
+    monkeypatch.setattr(server, "MAX_BODY_BYTES", 4)
+    line, _, received = await harness.send(b"POST /form HTTP/1.1\r\nHost: x\r\n" + rest)
+    assert (line.split()[1], received) == (status, body)
+
+
+async def test_slow_form_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    await harness.get("/healthz")  # imports Tornado
+    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 0.05)
+    assert await harness.send(b"POST /held HTTP/1.1\r\nContent-Length: 2\r\n\r\na") == (b"", {}, b"")
+    assert harness.received_paths.empty()
+
+
+async def test_close_cancels_running_form_without_logging(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    request = asyncio.ensure_future(harness.send(b"POST /held HTTP/1.1\r\n\r\n"))
+    await harness.received_paths.get()
+    await harness.server.close()
+    assert await request == (b"", {}, b"")
+    assert not caplog.records
 
 
 async def test_oversized_headers_return_431(harness: HttpHarness) -> None:

@@ -1,0 +1,118 @@
+"""Envelope: who may act as another principal, and with which APIs."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from typing import Any, cast
+
+import pytest
+
+from odradek.broker.api import forwarding
+from odradek.broker.api.forwarding import RequestForwarder
+from odradek.broker.network.route import RequestContext
+from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, Acl
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.views import AuthorizerConfig, ListenerConfig
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.envelope import EnvelopeRequest
+
+INTERNAL = ListenerConfig("INTERNAL", "PLAINTEXT", "", 1, "", 1)
+LITERAL, ALLOW = 3, 3
+DENIED = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+FORWARDED = ("User:alice", "192.0.2.7")
+
+
+class FakeSocketServer:
+    """Records the identity of each connection, and responds with two bytes."""
+
+    inter_broker_listener = INTERNAL
+
+    def __init__(self) -> None:
+        self.identities: list[tuple[str, str]] = []
+        self.sockets: list[socket.socket] = []
+
+    def connect_in_process(self, principal: str, host: str) -> socket.socket:
+        self.identities.append((principal, host))
+        client_end, server_end = socket.socketpair()
+        server_end.send(b"\0\0\0\2ok")
+        self.sockets.append(server_end)
+        return client_end
+
+
+@pytest.fixture
+def server() -> Iterator[FakeSocketServer]:
+    server = FakeSocketServer()
+    yield server
+    for sock in server.sockets:
+        sock.close()
+
+
+def create_context(sender: str, grantee: str | None = None, listener: ListenerConfig = INTERNAL) -> RequestContext:
+    """Return a context on a broker that allows everyone if no ACL is found, and grants CLUSTER_ACTION to `grantee`."""
+    authorizer = StandardAuthorizer(AuthorizerConfig(frozenset({"User:root"}), True), AuditLog(lambda: 0))
+    resource_type, operation = CLUSTER_ACTION.resource_type, CLUSTER_ACTION.operation
+    acl = Acl(resource_type, CLUSTER_RESOURCE_NAME, LITERAL, f"User:{grantee}", "*", operation, ALLOW)
+    authorizer.update({} if grantee is None else {b"id": acl})
+    return RequestContext(1, listener, "10.0.0.2", ApiKey.ENVELOPE, principal=f"User:{sender}", authorizer=authorizer)
+
+
+async def send(server: FakeSocketServer, context: RequestContext, **fields: Any) -> object:
+    """Return the identity with which the content was executed, or the error code."""
+    defaults = {
+        "request_data": ApiKey.FETCH.to_bytes(2),
+        "request_principal": b"User:alice",
+        "client_host_address": bytes([192, 0, 2, 7]),
+    }
+    response = await RequestForwarder(cast(Any, server), None).envelope(EnvelopeRequest(**defaults | fields), context)
+    await asyncio.sleep(0)  # the connection closes
+    return response.error_code or server.identities[0]
+
+
+@pytest.mark.parametrize(
+    ("sender", "grantee", "expected"),
+    [
+        ("root", None, FORWARDED),
+        ("broker", "broker", FORWARDED),
+        ("client", "broker", DENIED),
+        ("client", None, DENIED),
+        ("client", "*", DENIED),
+        ("ANONYMOUS", "ANONYMOUS", DENIED),
+    ],
+)
+async def test_sender_needs_its_own_grant(
+    server: FakeSocketServer, sender: str, grantee: str | None, expected: object
+) -> None:
+    assert await send(server, create_context(sender, grantee)) == expected
+    assert bool(server.identities) == (expected == FORWARDED)
+
+
+async def test_other_listeners_are_rejected(server: FakeSocketServer) -> None:
+    assert await send(server, create_context("root", listener=INTERNAL._replace(name="PUBLIC"))) == DENIED
+
+
+async def test_identity_is_ignored_without_an_authorizer(server: FakeSocketServer) -> None:
+    assert await send(server, RequestContext(1, INTERNAL, "10.0.0.2", principal="User:bob")) == ("User:bob", "10.0.0.2")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"request_data": ApiKey.ENVELOPE.to_bytes(2)},
+        {"request_data": ApiKey.CREATE_ACLS.to_bytes(2)},
+        {"request_principal": None},
+        {"request_principal": b"\xff"},
+        {"client_host_address": b"host1"},
+    ],
+)
+async def test_invalid_content_is_rejected(server: FakeSocketServer, fields: dict[str, Any]) -> None:
+    assert await send(server, create_context("root"), **fields) == ErrorCode.INVALID_REQUEST
+    assert not server.identities
+
+
+async def test_response_size_is_limited(server: FakeSocketServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 1)
+    assert await send(server, create_context("root")) == ErrorCode.UNKNOWN_SERVER_ERROR
