@@ -238,6 +238,10 @@ class ConfigResolver:
                 synonym_chain = (ConfigSynonym(config_key.name, overrides[config_key.name], source), *synonym_chain)
         return EffectiveValue(config_key.name, value, format_value(value), effective_source, synonym_chain)
 
+    def list_all_synonyms(self, config_key: ConfigKey) -> list[ConfigSynonym]:
+        """Return the broker-level values that a key can inherit, by precedence, including those that Kafka omits."""
+        return list(self._iter_synonyms(tuple(synonym.name for synonym in config_key.synonyms)))
+
     def _resolve_broker_key(self, name: str) -> EffectiveValue:
         config_key = find_broker_key(name)
         if config_key is None:

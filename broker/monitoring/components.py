@@ -39,6 +39,7 @@ from odradek.broker.runtime.request_errors import RequestErrorLog
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
@@ -124,6 +125,8 @@ class MonitoredComponents:
     """Returns None until the coordinators have started."""
     get_forwarder: Callable[[], RequestForwarder | None] = lambda: None
     """Returns the sender of the console's Kafka requests. Call it only while the broker is running."""
+    get_config_resolver: Callable[[], ConfigResolver] = lambda: ConfigResolver({})
+    """Returns the current broker config, including dynamic values."""
     audit: AuditLog = field(default_factory=lambda: AuditLog(time.monotonic_ns))
     describe_unavailability: Callable[[], str] = str
     """Returns why the running broker cannot serve clients, or an empty string."""

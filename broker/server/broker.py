@@ -291,6 +291,7 @@ class Broker:
             client_quotas=network.quotas.clients,
             connection_quotas=network.quotas.connections,
             get_coordinators=lambda: self._coordinators,
+            get_config_resolver=lambda: runtime.dynamic_config.resolver(runtime.image()),
             audit=runtime.audit,
             get_forwarder=self._get_forwarder,
             security=security,

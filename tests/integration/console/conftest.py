@@ -25,6 +25,7 @@ SHARED_PROPERTIES = {
     "transaction.state.log.num.partitions": "2",
     "share.coordinator.state.topic.num.partitions": "2",
     "group.initial.rebalance.delay.ms": "0",
+    "log.retention.hours": "240",
 }
 
 

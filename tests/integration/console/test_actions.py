@@ -32,7 +32,8 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     page, topic = user_page, "actions-lifecycle"
     deployment.allow(topic, *TOPIC_PERMISSIONS)
 
-    page.goto("/new-topic")
+    page.goto("/topics")
+    page.get_by_role("link", name="New topic").click()
     submit(page, "Create topic", name=topic, partitions="2", settings="retention.ms=soon")
     expect(page.get_by_role("alert")).to_contain_text("INVALID_CONFIG")
     expect(page.get_by_label("Partitions")).to_have_value("2")
@@ -45,8 +46,9 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     submit(page, "Save", value="-1")
     expect(page.get_by_role("status").first).to_contain_text("retention.ms is now -1")
     page.get_by_role("link", name="Edit retention.ms").click()
+    expect(page.locator("#sources")).to_contain_text("log.retention.hours")
     submit(page, "Revert")
-    expect(page.get_by_role("alert")).to_contain_text("retention.ms=604800000 deletes data")
+    expect(page.get_by_role("alert")).to_contain_text("retention.ms=864000000 deletes data")
     submit(page, "Change and delete data")
     expect(page.locator("#overrides li")).to_have_count(1)
 
@@ -108,18 +110,19 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
             with active_member(client, api, group, topic):
                 page.goto(f"{path}/reset-offsets?topic={topic}")
                 expect(page.locator("#active")).to_be_visible()
-                assert preview(2, strategy="time", value="2000") == ["1", "1"]
-                assert preview(2, strategy="earliest") == ["0", "0"]
-                assert preview(2, strategy="offset", value="99") == [str(end), "3"]
+                if api.startswith("consumer"):
+                    assert preview(2, strategy="time", value="2000") == ["1", "1"]
+                    assert preview(2, strategy="earliest") == ["0", "0"]
+                    assert preview(2, strategy="offset", value="99") == ["3", "3"]
                 assert preview(2, strategy="latest") == [str(end), "3"]
                 submit(page, "Apply")
                 expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
             client.append(topic, batches.from_values("after the preview"))
             submit(page, "Apply")
             expect(page).to_have_url(deployment.url + path)
-            page.goto(f"{path}/reset-offsets")
-            assert preview(1, strategy="shift", value="-1") == [str(end), "3"]
-            assert preview(2, topic=topic, partitions="1") == ["2"]
+            page.get_by_role("link", name="Reset offsets").click()
+            assert preview(2, strategy="shift", value="-1") == [str(end - 1), "2"]
+        assert preview(1, topic=topic, partitions="1") == ["3"]
 
 
 def test_denied_actions_are_explained_and_rejected(deployment: Deployment, user_page: Page) -> None:

@@ -23,6 +23,7 @@ INT32_MAX, INT64_MAX = 2**31 - 1, 2**63 - 1
 MAX_NAME_LENGTH = 4096
 """Limit on a name or setting, well below the 32767 bytes of a protocol string."""
 
+_ERRORS = {int(error): error for error in ErrorCode}
 _EXPLANATIONS = {
     ErrorCode.UNKNOWN_MEMBER_ID: "The group has active members. Stop all of its consumers, then apply again.",
     ErrorCode.NON_EMPTY_GROUP: "The group has active members. Stop all of its consumers, then apply again.",
@@ -147,7 +148,7 @@ async def send_action(
         response = await page.client.request(request, node_id=node_id)
         results = list(get_results(response))
         failures = [result for result in results if result.error_code]
-        outcome = ErrorCode(failures[0].error_code).name if failures else ErrorCode.NONE.name
+        outcome = _ERRORS[failures[0].error_code].name if failures else ErrorCode.NONE.name
     except HttpError as error:
         raise FormError(f"No response: {error}. The action may still take effect, so check before you retry.") from None
     finally:
@@ -163,7 +164,7 @@ async def send_action(
 
 def describe_error(result: Any) -> str:
     """Explain the error code, and any error message, in a part of a response."""
-    error = ErrorCode(result.error_code)
+    error = _ERRORS[result.error_code]
     return f"{_EXPLANATIONS.get(error) or getattr(result, 'error_message', None) or error.text} ({error.name})"
 
 

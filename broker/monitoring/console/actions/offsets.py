@@ -226,7 +226,7 @@ def _get_topic_id(image: MetadataImage, name: str) -> bytes:
 
 
 def _decode_plan(plan: str, group: Group) -> list[OffsetChange]:
-    changes = []
+    changes: list[OffsetChange] = []
     try:
         for line in plan.split("\n"):
             topic, _, *entries = line.split(" ")

@@ -22,10 +22,10 @@ from odradek.broker.monitoring.console.context import PageContext, PageRenderers
 from odradek.broker.monitoring.console.formatting import format_bytes, format_milliseconds
 from odradek.broker.monitoring.http.server import HttpError, HttpResponse
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS
-from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, OneOf, format_value
+from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, OneOf
 from odradek.config.errors import InvalidConfig
-from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS
-from odradek.config.resolver import ConfigSource
+from odradek.config.keys import TOPIC_KEYS
+from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.messages.incremental_alter_configs import (
@@ -35,11 +35,11 @@ from odradek.protocol.messages.incremental_alter_configs import (
 )
 
 SOURCE_LABELS: dict[int, str] = {
-    ConfigSource.DYNAMIC_TOPIC: "This topic",
-    ConfigSource.DYNAMIC_BROKER: "This broker, dynamic",
-    ConfigSource.DYNAMIC_DEFAULT_BROKER: "All brokers, dynamic",
-    ConfigSource.STATIC_BROKER: "Broker config file",
-    ConfigSource.DEFAULT: "Default",
+    ConfigSource.DYNAMIC_TOPIC: "topic override",
+    ConfigSource.DYNAMIC_BROKER: "dynamic broker setting",
+    ConfigSource.DYNAMIC_DEFAULT_BROKER: "dynamic cluster default",
+    ConfigSource.STATIC_BROKER: "broker config file",
+    ConfigSource.DEFAULT: "default",
 }
 COMMON_SETTINGS = (
     "cleanup.policy",
@@ -140,7 +140,7 @@ async def describe_settings(page: PageContext) -> dict[str, Setting] | None:
         HttpError: The broker is not ready, or the topic has just been deleted (503).
     """
     resource = DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=page.name, configuration_keys=None)
-    (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource], include_synonyms=True))).results
+    (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource]))).results
     if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
         return None
     if result.error_code:
@@ -149,28 +149,25 @@ async def describe_settings(page: PageContext) -> dict[str, Setting] | None:
         (entry for entry in result.configs if entry.name in TOPIC_KEYS),
         key=lambda entry: (entry.name not in COMMON_SETTINGS, entry.name),
     )
-    return {entry.name: _to_setting(entry) for entry in entries}
+    resolver = page.components.get_config_resolver()
+    return {entry.name: _to_setting(entry, resolver) for entry in entries}
 
 
-def _to_setting(entry: Any) -> Setting:
-    key = TOPIC_KEYS[entry.name]
-    inherited_value = key.default_text or ""
-    inherited = next((each for each in entry.synonyms if each.source != ConfigSource.DYNAMIC_TOPIC), None)
-    if inherited is not None and inherited.value is not None:
-        inherited_value = inherited.value
-        for synonym in key.synonyms:
-            if synonym.name == inherited.name:  # its unit may differ, as for log.retention.hours
-                inherited_value = format_value(synonym.convert(BROKER_KEYS[synonym.name].parse(inherited_value))) or ""
-    synonyms = [(each.name, each.value or "", SOURCE_LABELS[each.source]) for each in entry.synonyms]
-    if inherited is None:  # as in Kafka, DescribeConfigs omits some defaults
-        synonyms.append((key.name, inherited_value, SOURCE_LABELS[ConfigSource.DEFAULT]))
+def _to_setting(entry: Any, resolver: ConfigResolver) -> Setting:
+    # The synonyms of DescribeConfigs are incomplete. As in Kafka, they hide that log.retention.hours is in effect.
+    key, value, is_override = (
+        TOPIC_KEYS[entry.name],
+        entry.value or "",
+        entry.config_source == ConfigSource.DYNAMIC_TOPIC,
+    )
+    inherited_value = resolver.resolve(key.name, {}).text or ""
+    synonyms = [(each.name, each.text or "", SOURCE_LABELS[each.source]) for each in resolver.list_all_synonyms(key)]
+    synonyms = synonyms or [(key.name, inherited_value, SOURCE_LABELS[ConfigSource.DEFAULT])]
+    if is_override:
+        synonyms.insert(0, (key.name, value, SOURCE_LABELS[ConfigSource.DYNAMIC_TOPIC]))
+    _, _, source = synonyms[0]
     return Setting(
-        key=key,
-        value=entry.value or "",
-        source=SOURCE_LABELS[entry.config_source],
-        is_override=entry.config_source == ConfigSource.DYNAMIC_TOPIC,
-        synonyms=synonyms,
-        inherited_value=inherited_value,
+        key=key, value=value, source=source, is_override=is_override, synonyms=synonyms, inherited_value=inherited_value
     )
 
 

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS, ApiKey
 from odradek.protocol.codec.primitives import INT32, STRING, array
 from odradek.protocol.codec.schema import build_struct, field, message
 from odradek.protocol.messages import REQUESTS, RESPONSES
@@ -60,7 +60,7 @@ def test_nullable_since() -> None:
 
 
 def test_version_table_matches_message_classes() -> None:
-    assert not VERSIONS.keys() & CONTROLLER_ONLY_APIS
+    assert VERSIONS.keys() & CONTROLLER_ONLY_APIS == {ApiKey.ENVELOPE}  # the brokers of a cluster also use it
     for key, versions in VERSIONS.items():
         for message_type in (REQUESTS[key], RESPONSES[key]):
             assert key == message_type.API_KEY
