@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from urllib.parse import quote
 
 from playwright.sync_api import Page, expect
@@ -55,13 +56,14 @@ def test_create_configure_produce_and_delete(deployment: Deployment, user_page: 
     page.get_by_role("link", name="Produce", exact=True).click()
     submit(page, "Produce record", key="k", value=f"\n{MARKUP}\n", headers="trace: a:b", partition="2")
     expect(page.get_by_label("Partition", exact=True)).to_have_attribute("aria-invalid", "true")
-    submit(page, "Produce record", partition="0", timestamp="2025-03-01 14:30:00")
+    earlier = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)  # within the retention time
+    submit(page, "Produce record", partition="0", timestamp=f"{earlier:%Y-%m-%d %H:%M}")
     expect(page.get_by_role("link", name="View the record")).to_have_attribute("href", re.compile("offset=0$"))
     page.get_by_label("Tombstone").check()
     submit(page, "Produce record", key="00 ff", key_format="hex", partition="1")
     with deployment.connect() as client:
         (first,), (second,) = (batches.parse(client.fetch_all(topic, index))[0].records() for index in (0, 1))
-    assert (first.key, first.value, first.timestamp) == (b"k", f"\n{MARKUP}\n".encode(), 1740839400000)
+    assert (first.key, first.value, first.timestamp) == (b"k", f"\n{MARKUP}\n".encode(), earlier.timestamp() * 1000)
     assert (list(first.headers), second.key, second.value) == ([(b"trace", b"a:b")], b"\0\xff", None)
 
     page.get_by_role("link", name="Delete", exact=True).click()
@@ -100,7 +102,7 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
         return page.locator(f"#preview tbody td:nth-of-type({column})").all_inner_texts()
 
     with deployment.connect() as client:
-        client.create_topic(topic, 2)
+        client.create_topic(topic, 2, **{"retention.ms": "-1"})
         for partition in (0, 1):
             for timestamp in (1000, 2000, 3000):
                 client.append(topic, batches.build([batches.Record(timestamp=timestamp)]), partition)

@@ -50,8 +50,8 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
     page.goto(f"/topics?q={TOPIC}")
     expect(page.locator("#topics-table").get_by_role("cell", name="20", exact=True)).to_be_visible()
     page.get_by_role("link", name=TOPIC).click()
-    expect(page.get_by_role("row", name="retention.ms 86400000")).to_contain_text("This topic")
-    expect(page.get_by_role("row", name="segment.ms")).to_contain_text("Default")
+    expect(page.get_by_role("row", name="retention.ms 86400000")).to_contain_text("topic override")
+    expect(page.get_by_role("row", name="segment.ms")).to_contain_text("default")
     for group_id in GROUPS:
         expect(page.get_by_role("row", name=f"{group_id} 12")).to_be_visible()
     assert (HIDDEN in page.content()) != deployment.is_secured
