@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.console.diagnosis.groups import (
@@ -25,6 +25,8 @@ from odradek.broker.monitoring.console.diagnosis.transactions import OpenTransac
 from odradek.broker.monitoring.console.model import RequestErrorRow
 from odradek.broker.monitoring.console.readers.groups import read_assignment
 from odradek.broker.monitoring.console.readers.request_errors import read_all_request_errors
+from odradek.broker.monitoring.lag.history import EndOffsets
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.storage.types import TopicPartition
 
@@ -95,35 +97,51 @@ class ConsumptionReader:
         groups = {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
         last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
         lags: defaultdict[tuple[str, str], list[PartitionLag]] = defaultdict(list)
-        async for (group_id, topic, label), offset, lag, seconds in sliced(
-            zip(
-                snapshot.partition_labels + snapshot.share_labels,
-                snapshot.committed_offsets + snapshot.share_start_offsets,
-                snapshot.lags + snapshot.share_lags,
-                snapshot.lag_seconds + [None] * len(snapshot.share_lags),
-                strict=True,
-            )
-        ):
-            if lag is not None and lag > 0 and offset >= 0 and group_id in groups:
-                commit = groups[group_id][0].offsets.get_group_offsets(group_id).get(topic, {}).get(int(label))
-                age_ms = None if commit is None else self._now_ms - commit.commit_timestamp_ms
-                partition = PartitionLag(int(label), offset, lag, seconds, commit_age_ms=age_ms)
-                lags[group_id, topic].append(self._add_log_state(group_id, topic, partition))
+        async for group_id, topic, partition in self._read_lags(snapshot, {key: groups[key][0] for key in groups}):
+            lags[group_id, topic].append(self._add_log_state(group_id, topic, partition))
         await self._add_peer_transactions(lags)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
             group = groups[group_id][1]
-            last_commit_ms = 1000 * (last_commits.get((group_id,)) or 0)
+            commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
+            if last_commit_s := last_commits.get((group_id,)):
+                commit_ages_ms.append(self._now_ms - int(1000 * last_commit_s))
             needs_trend = group.group_type == "share" or any((p.lag_seconds or 0) > GROWING_SECONDS for p in partitions)
             consumption = Consumption(
                 group_id=group_id,
                 topic=topic,
                 partitions=partitions,
                 member_count=len(group.members),
-                idle_ms=None if group.group_type == "share" else int(self._now_ms - last_commit_ms),
+                idle_ms=min(commit_ages_ms, default=None),
                 recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
             )
             stuck = find_stuck(partitions)
             yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
+
+    async def _read_lags(
+        self, snapshot: LagSnapshot, shards: Mapping[str, GroupCoordinatorShard]
+    ) -> AsyncIterator[tuple[str, str, PartitionLag]]:
+        """Yield the group id, topic and lag of each partition that has one.
+
+        The snapshot omits rows to limit the number of metrics, so only the ages and the share groups are taken from it.
+        """
+        components = self._components
+        end_offsets = EndOffsets(components.partitions, components.peer_offsets)
+        ages = dict(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True))
+        max_ages = dict(zip(snapshot.group_labels, snapshot.max_lag_seconds, strict=True))
+        async for group_id, shard in sliced(shards.items(), self._time_slice):
+            topics = [topic for topic, history in components.lag_history.topics(group_id).items() if history.stalled]
+            default_age = max_ages.get((group_id,)) if len(topics) == 1 else None
+            for topic in topics:
+                commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
+                async for index, offset, lag in sliced(end_offsets.compute_lags(topic, commits), self._time_slice):
+                    if lag is not None and lag > 0 and offset >= 0:
+                        seconds = ages.get((group_id, topic, str(index)), default_age)
+                        age_ms = self._now_ms - commits[index].commit_timestamp_ms
+                        yield group_id, topic, PartitionLag(index, offset, lag, seconds, commit_age_ms=age_ms)
+        share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
+        async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
+            if lag and group_id in shards:
+                yield group_id, topic, PartitionLag(int(label), offset, lag)
 
     def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
         """Return the samples that cover the last STUCK_MS, or none if the history is shorter."""

@@ -9,7 +9,10 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.monitoring.console.model import BrokerHealth, HealthIssue, HealthLevel
+from odradek.broker.monitoring.console.readers.diagnosis import diagnose
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.http.server import HttpUser
 from odradek.config.views import LogConfig
@@ -145,3 +148,13 @@ async def test_unreadable_scheduled_log_is_reported_until_repaired(harness: Stat
     await partition.wait_for_delivery_watermark()
     assert read_issues(harness) == []
     assert partition.log.consumable_end_offset == 2
+
+
+async def test_first_page_view_reports_a_stuck_group_that_the_lag_metrics_omit(harness: StatusHarness) -> None:
+    harness.host.create("t").append(build_batch([(None, b"x")] * 3, timestamp=NOW_MS))
+    harness.groups.add(ConsumerGroup("billing"), {"t": {0: 1}})
+    harness.groups.committed["billing"]["t"][0] = CommittedOffset(1, -1, "", NOW_MS)
+    await harness.context.sample_lag()
+    harness.host.timers.advance_ms(15 * 60_000)
+    [issue] = await diagnose(harness.context, HttpUser())  # the harness has an empty lag snapshot
+    assert (issue.kind, issue.group_id, issue.topic) == ("group_abandoned", "billing", "t")
