@@ -333,7 +333,7 @@ def test_storage_and_certificate_problems_appear_and_clear(open_page: Callable[.
         wait_for_problems(
             page,
             "The log of damaged-0 is damaged...odradek repair",
-            "lost-0 cannot be served: the partition directory is missing",
+            "lost-0 is damaged and offline: the partition directory is missing",
             "has 2% free space",
             "The certificate of the listener SSL expires in 4 d",
             "The object store is unavailable",

@@ -131,7 +131,9 @@ def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
 def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
     damaged = find_damaged_partitions(components)
     offline = {tp: damaged.pop(tp, "") for tp in components.partitions.list_offline()}
-    yield from _by_topic(Problem.PARTITIONS_OFFLINE, "{} cannot be served", offline)
+    for is_damaged, template in ((False, "{} cannot be served"), (True, "The log of {} is damaged and offline")):
+        details = {tp: damage for tp, damage in offline.items() if bool(damage) == is_damaged}
+        yield from _by_topic(Problem.PARTITIONS_OFFLINE, template, details)
     yield from _by_topic(Problem.PARTITION_DAMAGED, "The log of {} is damaged", damaged)
     stalled = {partition.tp: "" for partition in components.delivery_scheduler.stalled_partitions}
     yield from _by_topic(Problem.DELIVERY_STUCK, "Scheduled delivery is stalled on {}: its log cannot be read", stalled)
