@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from odradek.broker.monitoring.console.client import ConsoleClient
@@ -36,6 +37,7 @@ class TopicClient:
     def __init__(self, client: ConsoleClient, topic: str) -> None:
         self._client = client
         self._topic = topic
+        self._prefetched: dict[tuple[int, int], PartitionData] = {}  # by partition and offset
 
     async def list_offsets(
         self, partitions: Iterable[int], timestamp: int, errors: dict[int, str], *, replica_id: int = -1
@@ -51,14 +53,8 @@ class TopicClient:
         Returns:
             The offset by partition, which is -1 if no record is as late as the timestamp.
         """
-        by_leader: defaultdict[int, list[int]] = defaultdict(list)
-        async for index in sliced(index for index in partitions if index not in errors):
-            try:
-                by_leader[self._client.find_leader(self._topic, index)].append(index)
-            except HttpError as error:
-                errors[index] = str(error)
         offsets = {}
-        for leader, indexes in by_leader.items():
+        for leader, indexes in (await self._group_by_leader(partitions, errors)).items():
             entries = [ListOffsetsPartition(partition_index=index, timestamp=timestamp) for index in indexes]
             topics = [ListOffsetsTopic(name=self._topic, partitions=entries)]
             request = ListOffsetsRequest(replica_id=replica_id, topics=topics, timeout_ms=LIST_OFFSETS_TIMEOUT_MS)
@@ -91,13 +87,39 @@ class TopicClient:
         Raises:
             PartitionUnavailable: The leader is unknown or unreachable.
         """
-        entry = FetchPartition(partition=partition, fetch_offset=offset, partition_max_bytes=max_bytes)
-        topics = [FetchTopic(topic=self._topic, partitions=[entry])]
-        request = FetchRequest(replica_id=DEBUGGING_REPLICA_ID, min_bytes=1, topics=topics)
-        response = await self._request(partition, request, FETCH_VERSION)
+        if (partition, offset) in self._prefetched:
+            return self._prefetched.pop((partition, offset))
+        response = await self._request(partition, self._build_fetch({partition: offset}, max_bytes), FETCH_VERSION)
         if response.error_code:
             raise PartitionUnavailable(ERROR_NAMES[response.error_code])
         return response.responses[0].partitions[0] if response.responses else None
+
+    async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
+        """Fetch several partitions with one request per leader, and keep the results that have records for `fetch`."""
+        self._prefetched.clear()
+        for leader, indexes in (await self._group_by_leader(offsets, {})).items():
+            request = self._build_fetch({index: offsets[index] for index in indexes}, max_bytes)
+            with suppress(HttpError):  # `fetch` reports it
+                response = await self._client.request(request, node_id=leader, version=FETCH_VERSION)
+                for result in (result for topic in response.responses for result in topic.partitions if result.records):
+                    self._prefetched[result.partition_index, offsets[result.partition_index]] = result
+
+    def _build_fetch(self, offsets: dict[int, int], max_bytes: int) -> FetchRequest:
+        entries = [
+            FetchPartition(partition=partition, fetch_offset=offset, partition_max_bytes=max_bytes)
+            for partition, offset in offsets.items()
+        ]
+        topics = [FetchTopic(topic=self._topic, partitions=entries)]
+        return FetchRequest(replica_id=DEBUGGING_REPLICA_ID, min_bytes=1, topics=topics)
+
+    async def _group_by_leader(self, partitions: Iterable[int], errors: dict[int, str]) -> dict[int, list[int]]:
+        by_leader: defaultdict[int, list[int]] = defaultdict(list)
+        async for index in sliced(index for index in partitions if index not in errors):
+            try:
+                by_leader[self._client.find_leader(self._topic, index)].append(index)
+            except HttpError as error:
+                errors[index] = str(error)
+        return by_leader
 
     async def find_open_transactions(self, partition: int) -> dict[int, int]:
         """Return the first offset of each open transaction by producer id, or raise PartitionUnavailable."""

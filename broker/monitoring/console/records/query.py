@@ -94,6 +94,7 @@ class RecordFilter:
         name, _, value = query.header.partition("=")
         self._key, self._text = _to_bytes(query.key), _to_bytes(query.text)
         self._is_whole_key = query.key_match != "contains"
+        self.is_search = query.is_search
         self._has_header = bool(query.header)
         self._header_name, self._header_value = _to_bytes(name), _to_bytes(value)
         key = _with_length(self._key) if self._key and self._is_whole_key else self._key

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, nsmallest
 from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple
@@ -43,9 +43,14 @@ BATCH_TIME_S = 5.0
 """A batch that takes longer to search is reported as unreadable."""
 MIN_SLICE_S, MAX_SLICE_S = 0.00005, 0.002
 BUSY_SLICE_RATIO = 0.25
-"""On a busy broker, a slice lasts this fraction of the time that other work took since the previous slice."""
+"""On a busy broker, a slice lasts this fraction of the time that other work took since the previous slice.
+
+A list without a filter is short work, and always uses the longest slice.
+"""
 MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 128 << 10
 """Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in `make bench-console`."""
+PREFETCH_PARTITIONS = 32
+"""A list without a filter needs little from each partition, so its first fetches are combined."""
 FIND_CHUNK_BYTES = 64 << 10
 MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES = 16 << 10, 128 << 10
 MAX_EMPTY_FETCHES = 3
@@ -175,6 +180,7 @@ class RecordScanner:
         self._run_in_executor = run_in_executor
         self._decode_lock = decode_lock
         self._on_record = on_record
+        self._min_slice_s = MIN_SLICE_S if record_filter.is_search else MAX_SLICE_S
         self._sign = -1 if state.is_backward else 1
         self._deadline_s = self._slice_end_s = 0.0
         self._bytes_read = 0
@@ -185,7 +191,13 @@ class RecordScanner:
         self._deadline_s, self._bytes_read = monotonic() + REQUEST_TIME_S, 0
         queue = await collect(self._next_rank(partition) for partition in self._ranges if self._is_needed(partition))
         heapify(queue)
+        unread = set() if self._filter.is_search else {partition for _, partition, _ in queue}
         while queue and self._fits_page(queue[0]):
+            if queue[0][1] in unread and len(unread) > 1:
+                upcoming = [partition for _, partition, _ in nsmallest(PREFETCH_PARTITIONS, queue)]
+                offsets = {partition: self._fetch_offset(partition) for partition in upcoming if partition in unread}
+                await self._client.prefetch(offsets, MIN_FETCH_BYTES)
+                unread.difference_update(offsets)
             partition = heappop(queue)[1]
             try:
                 await self._read(partition)
@@ -205,7 +217,7 @@ class RecordScanner:
         paused_s = monotonic()
         await asyncio.sleep(0)
         now_s = monotonic()
-        self._slice_end_s = now_s + min(max(BUSY_SLICE_RATIO * (now_s - paused_s), MIN_SLICE_S), MAX_SLICE_S)
+        self._slice_end_s = now_s + min(max(BUSY_SLICE_RATIO * (now_s - paused_s), self._min_slice_s), MAX_SLICE_S)
 
     # --- the page and the remaining ranges
 
@@ -251,11 +263,15 @@ class RecordScanner:
 
     # --- fetching
 
+    def _fetch_offset(self, partition: int) -> int:
+        remaining = self._ranges[partition]
+        return max(remaining.start, remaining.end - remaining.window) if self._state.is_backward else remaining.start
+
     async def _read(self, partition: int) -> None:
         """Fetch once from a partition, and update its range and the page."""
-        remaining = self._ranges[partition]
-        offset = max(remaining.start, remaining.end - remaining.window) if self._state.is_backward else remaining.start
-        await self._yield()
+        remaining, offset = self._ranges[partition], self._fetch_offset(partition)
+        if monotonic() >= self._slice_end_s:
+            await self._yield()
         result = await self._client.fetch(partition, offset, remaining.fetch_bytes)
         if result is None:
             return
@@ -287,7 +303,8 @@ class RecordScanner:
             self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
 
     async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> None:
-        await self._yield()
+        if monotonic() >= self._slice_end_s:
+            await self._yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
         batches, end = await self._list_batches(result, remaining.end)
         if end <= offset:

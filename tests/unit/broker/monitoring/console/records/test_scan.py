@@ -45,6 +45,9 @@ class FakeTopic:
         end = self.ends[partition]
         return PartitionData(error_code=error, high_watermark=end, last_stable_offset=end, records=data)
 
+    async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
+        pass
+
     async def get_offset(self, partition: int, timestamp: int) -> int:
         return self.log_start if timestamp == EARLIEST else self.local_start
 
