@@ -95,6 +95,8 @@ async def _peek(sock: socket.socket) -> bytes:
 
 class _ClientStream(IOStream):
     def close_fd(self) -> None:
+        if self.error is not None:
+            self.error.__traceback__ = None  # its frames would keep the response in a reference cycle
         with suppress(OSError):
             if isinstance(self.error, UnsatisfiableReadError):  # headers too large; Tornado sends no response
                 self.socket.send(b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n")
@@ -139,6 +141,9 @@ class _RequestDelegate(HTTPMessageDelegate):
             self._body += chunk
         else:
             self._body = None
+
+    def on_connection_close(self) -> None:
+        self._body = None
 
     def finish(self) -> None:
         self.response_task = asyncio.create_task(self._send_response())

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import gzip
 import logging
 import select
 import socket
+import struct
+import tracemalloc
 from collections.abc import AsyncIterator
 from unittest import mock
 
@@ -93,7 +96,7 @@ class HttpHarness:
     async def respond_when_allowed(self, request: HttpRequest) -> HttpResponse:
         self.received_paths.put_nowait(request.path)
         await self.may_respond.wait()
-        return text_response("released")
+        return text_response("x" * len(LARGE_BODY) if request.query == "large" else "released")
 
     async def respond_large(self, request: HttpRequest) -> HttpResponse:
         self.received_paths.put_nowait(request.path)
@@ -319,6 +322,35 @@ async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) ->
     writer.close()
     await writer.wait_closed()
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+
+
+@pytest.mark.parametrize("ending", ["closed before", "closed during", "timeout"])
+async def test_response_is_freed_without_garbage_collection(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    await harness.get("/healthz")  # imports Tornado
+    if ending == "timeout":
+        monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.01)
+    gc.disable()
+    tracemalloc.start()
+    try:
+        with connect_stalled_client(harness.port) as connection:
+            connection.sendall(b"GET /held?large HTTP/1.0\r\n\r\n")
+            await harness.received_paths.get()
+            (task,) = (each for each in asyncio.all_tasks() if "_serve" in repr(each.get_coro()))
+            harness.may_respond.set()
+            if ending == "closed before":
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            else:
+                await asyncio.to_thread(connection.recv, 1)
+            if ending == "timeout":
+                await wait_for_reset(connection)
+        await asyncio.wait([task])
+        await asyncio.sleep(0)
+        assert tracemalloc.get_traced_memory()[0] < len(LARGE_BODY)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 async def test_close_drops_incomplete_request_without_logging(
