@@ -33,11 +33,13 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
         The request, with `user.has_data_access` decided.
 
     Raises:
-        HttpError: The Host header is unknown, or a form was submitted by another site or without data access (403).
+        HttpError: The Host header is unknown, another site sent the request, or a form lacks data access (403).
     """
     host = _parse_host_name("//" + request.headers.get("Host", "localhost"))  # browsers always send it
     if not _is_allowed_host(host, allowed_hosts):
         raise HttpError(FORBIDDEN, "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts")
+    if _is_embedded_by_another_site(request):
+        raise HttpError(FORBIDDEN, "other sites may only link to the console")
     has_data_access = data_access == "open" or (
         data_access == "auto" and (request.user.principal != ANONYMOUS_PRINCIPAL or _is_local(request, host))
     )
@@ -87,6 +89,12 @@ def _is_local(request: HttpRequest, host: str) -> bool:
         and (origin is None or _is_localhost(_parse_host_name(origin)))
         and not any(name in request.headers for name in PROXY_HEADERS)
     )
+
+
+def _is_embedded_by_another_site(request: HttpRequest) -> bool:
+    """Such a site cannot read the response, but it could infer record contents from the duration of searches."""
+    headers = request.headers
+    return headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and headers.get("Sec-Fetch-Dest") != "document"
 
 
 def _is_same_origin(request: HttpRequest) -> bool:

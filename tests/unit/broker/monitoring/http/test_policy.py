@@ -72,3 +72,10 @@ def test_data_access(data_access: str, headers: dict[str, str], fields: dict[str
 )
 def test_form_must_come_from_the_console(headers: dict[str, str], is_accepted: bool) -> None:
     assert admit(headers, method="POST", user=ALICE) is (is_accepted or None)
+
+
+@pytest.mark.parametrize("site", ["cross-site", "same-site", "same-origin", "none"])
+@pytest.mark.parametrize("destination", ["document", "empty", "iframe", "image"])
+def test_other_sites_may_only_link_to_the_console(site: str, destination: str) -> None:
+    is_accepted = destination == "document" or not site.endswith("-site")
+    assert admit({"Sec-Fetch-Site": site, "Sec-Fetch-Dest": destination}) is (is_accepted or None)
