@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from odradek.broker.cluster.peers import PeerClient
 
 MAX_CONCURRENT_REQUESTS = 16
-"""Applies separately to requests for this broker and for other brokers, so that two brokers cannot deadlock."""
+"""Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others."""
 MAX_RESPONSE_BYTES = 15 * 1024 * 1024
 """Leaves room for the Envelope within the limit of `PeerClient`."""
 TIMEOUT_S = 15.0
@@ -78,8 +79,9 @@ class RequestForwarder:
         self._read_console = read_console
         self._socket_server = socket_server
         self._peers = peers
-        self._local_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
-        self._remote_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        self._slots: dict[int | None, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        )
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -101,7 +103,7 @@ class RequestForwarder:
             ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
         """
         try:
-            async with asyncio.timeout(TIMEOUT_S), self._local_slots if node_id is None else self._remote_slots:
+            async with asyncio.timeout(TIMEOUT_S), self._slots[node_id]:
                 if node_id is None:
                     return await self._send_locally(frame, principal, host)
                 return await self._send_to_peer(frame, principal, host, node_id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -18,7 +19,7 @@ from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.views import AuthorizerConfig, ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.envelope import EnvelopeRequest
+from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
 
 INTERNAL = ListenerConfig("INTERNAL", "PLAINTEXT", "", 1, "", 1)
 LITERAL, ALLOW = 3, 3
@@ -116,3 +117,21 @@ async def test_invalid_content_is_rejected(server: FakeSocketServer, fields: dic
 async def test_response_size_is_limited(server: FakeSocketServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 1)
     assert await send(server, create_context("root")) == ErrorCode.UNKNOWN_SERVER_ERROR
+
+
+async def test_frozen_broker_does_not_delay_the_others(server: FakeSocketServer) -> None:
+    async def request(node_id: int, *_: object, **__: object) -> EnvelopeResponse:
+        if node_id == 2:
+            await asyncio.Event().wait()
+        return EnvelopeResponse(response_data=b"ok")
+
+    forwarder = RequestForwarder(cast(Any, server), cast(Any, SimpleNamespace(request=request)))
+    *frozen, healthy = (
+        asyncio.create_task(forwarder.send(b"", principal="User:alice", host="192.0.2.7", node_id=node_id))
+        for node_id in [2] * forwarding.MAX_CONCURRENT_REQUESTS + [3]
+    )
+    await asyncio.sleep(0)
+    assert healthy.done()
+    for task in frozen:
+        task.cancel()
+    await asyncio.wait(frozen)
