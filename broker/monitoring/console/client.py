@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
+from math import ceil
+from time import monotonic
 from typing import Any
 
-from odradek.broker.api.forwarding import TIMEOUT_S, ForwardingError
+from odradek.broker.api.forwarding import ForwardingError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.http.server import HttpError, HttpUser
@@ -25,7 +27,35 @@ from odradek.storage.types import TopicPartition
 
 CLIENT_ID = "odradek-console"
 UNAVAILABLE = "503 Service Unavailable"
+MAX_THROTTLE_WAIT_S = 1.0
+"""A longer wait would let a throttled user occupy the slots for pages and searches, which all users share."""
 _CORRELATION_ID_BYTES = 4
+
+
+class QuotaExceeded(HttpError):
+    """A request was not sent, because its user is throttled."""
+
+
+class Throttles:
+    """Delays throttled users. The broker would mute their connections, but each console request has its own."""
+
+    def __init__(self) -> None:
+        self._deadlines_s: dict[Hashable, float] = {}
+
+    def add(self, key: Hashable, throttle_ms: int) -> None:
+        """Record the throttle time of a response, and drop the throttles that have ended."""
+        if throttle_ms > 0:
+            now_s = monotonic()
+            self._deadlines_s = {each: end_s for each, end_s in self._deadlines_s.items() if end_s > now_s}
+            self._deadlines_s[key] = max(self._deadlines_s.get(key, 0.0), now_s + throttle_ms / 1000)
+
+    async def wait(self, key: Hashable) -> None:
+        """Wait for a short throttle to end, or raise QuotaExceeded."""
+        wait_s = self._deadlines_s.get(key, 0.0) - monotonic()
+        if wait_s > MAX_THROTTLE_WAIT_S:
+            raise QuotaExceeded("429 Too Many Requests", f"your quota is exceeded; try again in {ceil(wait_s)} seconds")
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
 
 
 class ConsoleClient:
@@ -35,13 +65,16 @@ class ConsoleClient:
         components: The broker.
         user: The sender of the HTTP request.
         run_in_executor: Encodes requests and decodes responses.
+        throttles: Shared by all HTTP requests.
     """
 
-    def __init__(self, components: MonitoredComponents, user: HttpUser, run_in_executor: RunInExecutor) -> None:
+    def __init__(
+        self, components: MonitoredComponents, user: HttpUser, run_in_executor: RunInExecutor, throttles: Throttles
+    ) -> None:
         self._components = components
         self._user = user
         self._run_in_executor = run_in_executor
-        self._throttle_s = 0.0
+        self._throttles = throttles
 
     @property
     def image(self) -> MetadataImage:
@@ -61,13 +94,15 @@ class ConsoleClient:
 
         Raises:
             HttpError: The broker is not ready, is unreachable or did not respond (503). The request may take effect.
+            QuotaExceeded: That broker has throttled the user's requests to this API.
         """
         components = self._components
         forwarder = components.get_forwarder() if components.lifecycle.current_phase == "running" else None
         if forwarder is None:
             raise HttpError(UNAVAILABLE, "the broker is not ready")
-        if self._throttle_s:  # the broker would mute the connection, but each request has its own
-            await asyncio.sleep(min(self._throttle_s, TIMEOUT_S))
+        peer_id = None if node_id == components.config.node_id else node_id
+        throttle_key = self._user.principal, peer_id, message.API_KEY
+        await self._throttles.wait(throttle_key)
         api_version = message.MAX_VERSION if version is None else version
         # A search sends hundreds of fetches, whose records are not copied. A thread would cost more than it saves.
         run = _run_inline if isinstance(message, FetchRequest) else self._run_in_executor
@@ -76,12 +111,12 @@ class ConsoleClient:
                 await run(partial(_encode_request, message, api_version)),
                 principal=self._user.principal,
                 host=self._user.host,
-                node_id=None if node_id == components.config.node_id else node_id,
+                node_id=peer_id,
             )
         except ForwardingError as error:
             raise HttpError(UNAVAILABLE, str(error)) from error
         response = await run(partial(_decode_response, message, api_version, frame))
-        self._throttle_s = getattr(response, "throttle_time_ms", 0) / 1000
+        self._throttles.add(throttle_key, getattr(response, "throttle_time_ms", 0))
         return response
 
     def find_leader(self, topic: str, partition: int) -> int:

@@ -14,7 +14,7 @@ from odradek.broker.monitoring.console.actions.offsets import reset_offsets
 from odradek.broker.monitoring.console.actions.produce import produce_record
 from odradek.broker.monitoring.console.actions.settings import edit_settings
 from odradek.broker.monitoring.console.actions.topics import create_topic, delete_topic
-from odradek.broker.monitoring.console.client import ConsoleClient
+from odradek.broker.monitoring.console.client import ConsoleClient, Throttles
 from odradek.broker.monitoring.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.monitoring.console.model import (
@@ -50,6 +50,7 @@ class ConsolePages:
     def __init__(self, components: MonitoredComponents, run_in_executor: RunInExecutor) -> None:
         self._components = components
         self._run_in_executor = run_in_executor
+        self._throttles = Throttles()
         self._assets = {
             path: HttpResponse("200 OK", content_type, _read_asset(path))
             for path, content_type in ASSET_CONTENT_TYPES.items()
@@ -113,7 +114,7 @@ class ConsolePages:
         return result if isinstance(result, HttpResponse) else await self._render(request, result)
 
     def _create_context(self, request: HttpRequest, name: str = "") -> PageContext:
-        client = ConsoleClient(self._components, request.user, self._run_in_executor)
+        client = ConsoleClient(self._components, request.user, self._run_in_executor, self._throttles)
         return PageContext(request, name, self._components, client, self._run_in_executor)
 
     async def _render(self, request: HttpRequest, page: PageRenderers) -> HttpResponse:

@@ -166,3 +166,18 @@ def test_host_name_is_checked_only_for_the_console(unsecured_node: Deployment, p
 def test_envelope_is_not_advertised(deployment: Deployment) -> None:
     with deployment.connect() as client:
         assert ApiKey.ENVELOPE not in client.versions()
+
+
+def test_quota_applies_across_http_requests(secured_node: Deployment, page: Page) -> None:
+    def produce(user: str) -> int:
+        headers = {"Origin": secured_node.url, **secured_node.login_headers(user)}
+        url = f"{secured_node.url}/topics/actions-quota/produce"
+        return page.request.post(url, form={"value": "x" * 100_000}, headers=headers, max_redirects=0).status
+
+    secured_node.allow("actions-quota", acl.TOPIC_WRITE)
+    with secured_node.connect() as client:
+        client.create_topic("actions-quota")
+        entity = [{"entity_type": "user", "entity_name": "admin"}]  # no other test produces as this user
+        ops = [{"key": "producer_byte_rate", "value": 10.0, "remove": False}]
+        client.request("alter_client_quotas", 1, entries=[{"entity": entity, "ops": ops}])
+    assert [produce(user) for user in ("admin", "admin", "alice")] == [303, 429, 303]

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlencode
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.metadata.image import TopicImage
+from odradek.broker.monitoring.console.client import QuotaExceeded
 from odradek.broker.monitoring.console.context import PageContext, PageRenderers
 from odradek.broker.monitoring.http.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.monitoring.http.server import HttpError, HttpResponse, text_response
@@ -142,6 +143,7 @@ async def send_action(
 
     Raises:
         FormError: The response has an error, or there was no response.
+        QuotaExceeded: The request was not sent.
     """
     outcome = "NO_RESPONSE"
     try:
@@ -149,6 +151,9 @@ async def send_action(
         results = list(get_results(response))
         failures = [result for result in results if result.error_code]
         outcome = _ERRORS[failures[0].error_code].name if failures else ErrorCode.NONE.name
+    except QuotaExceeded:
+        outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
+        raise
     except HttpError as error:
         raise FormError(f"No response: {error}. The action may still take effect, so check before you retry.") from None
     finally:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from odradek.broker.monitoring.console.client import ConsoleClient
+from odradek.broker.monitoring.console.client import ConsoleClient, QuotaExceeded
 from odradek.broker.monitoring.http.server import HttpError
 from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.errors import ErrorCode
@@ -27,7 +27,7 @@ class PartitionUnavailable(Exception):
 
 
 class TopicClient:
-    """Reads one topic from the leaders of its partitions.
+    """Reads one topic from the leaders of its partitions. Its methods raise QuotaExceeded while the user is throttled.
 
     Args:
         client: The client of the current HTTP request.
@@ -60,6 +60,8 @@ class TopicClient:
             request = ListOffsetsRequest(replica_id=replica_id, topics=topics, timeout_ms=LIST_OFFSETS_TIMEOUT_MS)
             try:
                 response = await self._client.request(request, node_id=leader)
+            except QuotaExceeded:
+                raise
             except HttpError as error:
                 errors.update(dict.fromkeys(indexes, str(error)))
                 continue
@@ -137,5 +139,7 @@ class TopicClient:
         try:
             leader = self._client.find_leader(self._topic, partition)
             return await self._client.request(message, node_id=leader, version=version)
+        except QuotaExceeded:
+            raise
         except HttpError as error:
             raise PartitionUnavailable(str(error)) from error

@@ -22,6 +22,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from odradek.broker.api.fetch.list_offsets import EARLIEST, EARLIEST_LOCAL
+from odradek.broker.monitoring.console.client import QuotaExceeded
 from odradek.broker.monitoring.console.records.client import ERROR_NAMES, PartitionUnavailable, TopicClient
 from odradek.broker.monitoring.console.records.content import SCHEMA_PREFIX_SIZE, Preview, find_schema_id, preview
 from odradek.broker.monitoring.console.records.query import RecordFilter
@@ -186,7 +187,11 @@ class RecordScanner:
         self._bytes_read = 0
 
     async def run(self) -> None:
-        """Scan until the page is complete or the limits of one request are reached. Each call makes some progress."""
+        """Scan until the page is complete or the limits of one request are reached. Each call makes some progress.
+
+        Raises:
+            QuotaExceeded: The user is throttled, and nothing could be read.
+        """
         state = self._state
         self._deadline_s, self._bytes_read = monotonic() + REQUEST_TIME_S, 0
         queue = await collect(self._next_rank(partition) for partition in self._ranges if self._is_needed(partition))
@@ -198,11 +203,16 @@ class RecordScanner:
                 offsets = {partition: self._fetch_offset(partition) for partition in upcoming if partition in unread}
                 await self._client.prefetch(offsets, MIN_FETCH_BYTES)
                 unread.difference_update(offsets)
-            partition = heappop(queue)[1]
+            partition = queue[0][1]
             try:
                 await self._read(partition)
             except PartitionUnavailable as error:
                 state.errors[partition] = str(error)
+            except QuotaExceeded:
+                if not self._bytes_read:
+                    raise
+                break
+            heappop(queue)
             if self._is_needed(partition):
                 heappush(queue, self._next_rank(partition))
             if self._is_exhausted():
@@ -446,7 +456,7 @@ class RecordScanner:
         """Among the records above the last stable offset, tell those of open transactions from those that wait."""
         matches = self._state.matches
         for partition in {match.row.partition for match in matches if "unstable" in match.row.marks}:
-            with suppress(PartitionUnavailable):
+            with suppress(PartitionUnavailable, QuotaExceeded):
                 first_offsets = await self._client.find_open_transactions(partition)
                 for index, (rank, row, next_offset) in enumerate(matches):
                     if row.partition == partition and row.offset >= first_offsets.get(row.producer_id, next_offset):

@@ -6,10 +6,12 @@ import asyncio
 import random
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from odradek.broker.api.fetch.list_offsets import EARLIEST
+from odradek.broker.monitoring.console.client import QuotaExceeded
 from odradek.broker.monitoring.console.records import pages, scan
 from odradek.broker.monitoring.console.records.query import RecordFilter, RecordQuery
 from odradek.broker.monitoring.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
@@ -203,3 +205,13 @@ def test_cursors_are_private_and_bounded() -> None:
     for _ in range(pages.MAX_CURSOR_WEIGHT // 5000):
         cache.add("bob", state)
     assert cache.get("alice", cursor) is None
+
+
+async def test_throttled_scan_keeps_its_progress() -> None:
+    topic = FakeTopic([single(offset) for offset in range(3)], segment_batches=1)
+    fetch = topic.fetch
+    topic.fetch = mock.AsyncMock(side_effect=[await fetch(0, 0, 1), QuotaExceeded("429", ""), QuotaExceeded("429", "")])
+    with pytest.raises(QuotaExceeded):
+        await topic.read(start="oldest")
+    assert ([row.offset for row in topic.state.list_rows()], topic.state.errors) == ([0], {})
+    assert topic.fetch.call_count == 3
