@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import merge
 from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, unquote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from odradek.broker.monitoring.console.model import GroupRow, TopicRow
 from odradek.broker.monitoring.http.server import HttpError
@@ -99,12 +99,19 @@ def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> Lis
     return ListQuery(search=search.strip(), sort=sort, page=int(page))
 
 
+def encode_path_segment(name: str) -> str:
+    """Percent-encode a topic name or group id. Browsers resolve "." and "..", even if encoded, so these get a ";"."""
+    return f"{name};" if name in (".", "..") else quote(name, safe="")
+
+
 def decode_path_segment(segment: str) -> str:
     """Percent-decode a topic name or group id in a URL path.
 
     Raises:
         HttpError: The segment is not valid UTF-8 (400).
     """
+    if segment in (".;", "..;"):
+        return segment.removesuffix(";")
     try:
         return unquote(segment, errors="strict")
     except UnicodeDecodeError as error:

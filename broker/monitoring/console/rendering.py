@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-from urllib.parse import quote
-
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from odradek.broker.monitoring.console import charts, formatting, pagination
@@ -51,7 +48,7 @@ ENVIRONMENT.filters.update(
     iso_timestamp=formatting.format_iso_timestamp,
     milliseconds=formatting.format_milliseconds,
     number=formatting.format_count,
-    path_segment=partial(quote, safe=""),  # the built-in urlencode filter does not escape "/"
+    path_segment=pagination.encode_path_segment,  # the built-in urlencode filter does not escape "/"
     percent=formatting.format_percent,
     pluralize=formatting.pluralize,
     rate=formatting.format_rate,

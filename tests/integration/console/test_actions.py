@@ -134,7 +134,7 @@ def test_denied_actions_are_explained_and_rejected(deployment: Deployment, user_
         topic_id = client.create_topic(topic, 2)
         client.create_topic("actions-hidden")
     forms = {
-        "settings": {"setting": "segment.ms", "value": "5000"},
+        "settings": {"setting": "segment.ms", "value": "5000", "topic_id": topic_id.hex()},
         "produce": {"partition": "1"},
         "delete": {"confirmation": topic, "topic_id": topic_id.hex()},
     }
@@ -181,3 +181,31 @@ def test_quota_applies_across_http_requests(secured_node: Deployment, page: Page
         ops = [{"key": "producer_byte_rate", "value": 10.0, "remove": False}]
         client.request("alter_client_quotas", 1, entries=[{"entity": entity, "ops": ops}])
     assert [produce(user) for user in ("admin", "admin", "alice")] == [303, 429, 303]
+
+
+def test_stale_forms_change_nothing(unsecured_node: Deployment, page: Page) -> None:
+    topic = "actions-stale"
+
+    def commit(offset: int) -> bool:
+        topics = [{"name": topic, "partitions": [{"partition_index": 0, "committed_offset": offset}]}]
+        response = client.request("offset_commit", 8, group_id="..", generation_id_or_member_epoch=-1, topics=topics)
+        return not response.topics[0].partitions[0].error_code
+
+    with unsecured_node.connect() as client:
+        client.create_topic(topic)
+        page.goto(f"{unsecured_node.url}/topics/{topic}/settings?setting=retention.ms")
+        submit(page, "Save", value="3600000")
+        client.delete_topic(topic)
+        client.create_topic(topic, **{"retention.ms": "-1"})
+        submit(page, "Change and delete data")
+        expect(page.get_by_role("alert")).to_contain_text("created again")
+
+        client.append(topic, batches.from_values("a", "b", "c"))
+        eventually(lambda: commit(2))
+        page.goto(f"{unsecured_node.url}/topics/{topic}")
+        page.get_by_role("link", name="..", exact=True).click()
+        page.get_by_role("link", name="Reset offsets").click()
+        submit(page, "Preview", strategy="shift", value="1")
+        assert commit(0)
+        submit(page, "Apply")
+        expect(page.get_by_role("alert")).to_contain_text("more records")

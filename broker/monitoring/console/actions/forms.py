@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.monitoring.console.client import QuotaExceeded
 from odradek.broker.monitoring.console.context import PageContext, PageRenderers
+from odradek.broker.monitoring.console.pagination import encode_path_segment
 from odradek.broker.monitoring.http.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.monitoring.http.server import HttpError, HttpResponse, text_response
 from odradek.broker.security.acl import TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
@@ -191,9 +192,15 @@ def require_topic(page: PageContext) -> TopicImage:
     return topic
 
 
+def check_topic_id(form: Form, topic: TopicImage) -> None:
+    """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
+    if form["topic_id"] != topic.topic_id.hex():
+        raise FormError("The topic was deleted and created again after you opened this page. Nothing was changed.")
+
+
 def redirect(*segments: str, **query: object) -> HttpResponse:
     """Redirect to a console path. The segments are escaped, so the target is never another site."""
-    location = "/" + "/".join(quote(segment, safe="") for segment in segments)
+    location = "/" + "/".join(map(encode_path_segment, segments))
     return text_response("done", "303 See Other")._replace(
         location=location + (f"?{urlencode(query)}" if query else "")
     )

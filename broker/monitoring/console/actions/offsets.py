@@ -48,6 +48,7 @@ STRATEGIES = {
 MAX_PARTITIONS = 10_000
 """Keeps the hidden field within the size limit of a form."""
 EARLIEST, LATEST = -2, -1
+_STALE_NOTE = "more than in the preview"
 _CONSUMER_REPLICA_ID = -1
 _MAX_LOGGED_OFFSETS = 10
 _LAST_OFFSET_FETCH_VERSION_WITH_NAMES = 9
@@ -214,11 +215,15 @@ def _group_by_topic(changes: Iterable[OffsetChange]) -> dict[str, list[OffsetCha
 
 
 def _encode_plan(changes: Iterable[OffsetChange], image: MetadataImage) -> str:
-    """Return a line "name id partition_offset_end..." for each topic. The id detects a re-created topic."""
+    """Return a line "name id partition_old_new_end..." for each topic. The id detects a re-created topic."""
     return "\n".join(
-        " ".join([name, _get_topic_id(image, name).hex(), *(f"{row.partition}_{row.new}_{row.end}" for row in rows)])
+        " ".join([name, _get_topic_id(image, name).hex(), *map(_encode_change, rows)])
         for name, rows in _group_by_topic(changes).items()
     )
+
+
+def _encode_change(row: OffsetChange) -> str:
+    return f"{row.partition}_{row.new if row.old is None else row.old}_{row.new}_{row.end}"
 
 
 def _get_topic_id(image: MetadataImage, name: str) -> bytes:
@@ -231,11 +236,12 @@ def _decode_plan(plan: str, group: Group) -> list[OffsetChange]:
         for line in plan.split("\n"):
             topic, _, *entries = line.split(" ")
             for entry in entries:
-                partition, new, end = map(int, entry.split("_"))
+                partition, previewed_old, new, end = map(int, entry.split("_"))
                 if not (0 <= partition <= INT32_MAX and 0 <= new <= end <= INT64_MAX) or len(changes) == MAX_PARTITIONS:
                     raise ValueError(entry)
                 old = _get_old_offset(group, TopicPartition(topic, partition))
-                changes.append(OffsetChange(topic, partition, old, new, end, ""))
+                note = _STALE_NOTE if old is not None and old < min(previewed_old, new) else ""
+                changes.append(OffsetChange(topic, partition, old, new, end, note))
             if not entries:
                 raise ValueError(line)
     except ValueError:
@@ -250,6 +256,8 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
         topics[name] = _find_topic(page, name)
         if topics[name].topic_id.hex() != topic_id:
             raise FormError(f"The topic {name} was deleted and created again. Preview the offsets again.")
+    if any(row.note == _STALE_NOTE for row in changes):
+        raise FormError("The group's offsets have changed, and this would now skip more records. Preview them again.")
     build = _build_share_request if group.is_share else _build_commit_request
     request = await page.run_in_executor(lambda: build(page.name, _group_by_topic(changes), topics))
 

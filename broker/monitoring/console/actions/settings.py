@@ -10,6 +10,7 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE
 from odradek.broker.monitoring.console.actions.forms import (
     INT64_MAX,
     FormError,
+    check_topic_id,
     describe_error,
     find_denial,
     handle_form,
@@ -112,6 +113,7 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
     name, is_revert = setting.key.name, form["operation"] == "revert"
 
     async def submit() -> HttpResponse:
+        check_topic_id(form, topic)
         value = setting.inherited_value if is_revert else form.get_text("value")
         warning = find_data_loss(name, value, {key: each.value for key, each in settings.items()})
         change = f"{name}={value}"
@@ -130,7 +132,7 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
         )
         return redirect("topics", topic.name, "settings", saved=name)
 
-    return await handle_form(page, form, submit, "setting.html", setting=setting, denial=denial)
+    return await handle_form(page, form, submit, "setting.html", topic=topic, setting=setting, denial=denial)
 
 
 async def describe_settings(page: PageContext) -> dict[str, Setting] | None:

@@ -10,6 +10,7 @@ from odradek.broker.monitoring.console.actions.forms import (
     REQUEST_TIMEOUT_MS,
     Form,
     FormError,
+    check_topic_id,
     find_denial,
     handle_form,
     read_form,
@@ -77,8 +78,7 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         if is_internal:
             raise FormError(INTERNAL_TOPIC_REASON)
-        if form["topic_id"] != topic.topic_id.hex():
-            raise FormError("The topic was deleted and created again after you opened this page. Nothing was deleted.")
+        check_topic_id(form, topic)
         if form.get_text("confirmation") != topic.name:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
         request = DeleteTopicsRequest(topics=[DeleteTopicState(topic_id=topic.topic_id)], timeout_ms=REQUEST_TIMEOUT_MS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from urllib.parse import urljoin
 
 import pytest
 
@@ -16,6 +17,7 @@ from odradek.broker.monitoring.console.pagination import (
     TOPIC_SORT_KEYS,
     ListQuery,
     decode_path_segment,
+    encode_path_segment,
     paginate,
     parse_list_query,
     sorted_slice,
@@ -71,6 +73,12 @@ def test_invalid_query_is_rejected(query: str) -> None:
     with pytest.raises(HttpError) as raised:
         parse_list_query(query, TOPIC_SORT_KEYS)
     assert raised.value.status == "400 Bad Request"
+
+
+@pytest.mark.parametrize("name", [".", "..", "..;", "a/b", "%2F", "../x"])
+def test_link_to_a_group_survives_url_resolution(name: str) -> None:
+    url = urljoin("http://localhost/", f"/groups/{encode_path_segment(name)}/reset-offsets")
+    assert decode_path_segment(url.split("/")[-2]) == name
 
 
 def test_path_segment_is_decoded_or_rejected() -> None:
