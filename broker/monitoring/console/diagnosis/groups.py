@@ -197,7 +197,7 @@ def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str
             "No record is waiting in that case. To remove the lag, commit the consumer's position.",
         )
     if consumption.error is not None:
-        return _explain_error(consumption.error)
+        return _explain_error(consumption.error, stuck.owner)
     if consumption.is_rebalancing:
         return (
             "The group is rebalancing, and its members do not consume until all have rejoined.",
@@ -226,10 +226,12 @@ def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str
     )
 
 
-def _explain_error(error: RepeatedError) -> tuple[str, str]:
+def _explain_error(error: RepeatedError, owner: Consumer | None = None) -> tuple[str, str]:
+    """Name the client only if it is the member `owner`. DESCRIBE on a group does not reveal other clients."""
+    client = f"the member {owner}" if str(owner) == str(error.consumer) else "a client"
     return (
-        f"{error.api} requests of the client {error.consumer} have failed {error.total:,} times with {error.error}.",
-        "Fix the cause of that error. The recent request errors on the overview explain it.",
+        f"{error.api} requests of {client} have failed {error.total:,} times with {error.error}.",
+        "Fix the cause of that error. The recent request errors on the overview have the details.",
     )
 
 

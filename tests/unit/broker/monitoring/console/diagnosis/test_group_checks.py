@@ -67,3 +67,11 @@ def test_rebalance_loop_names_its_member_and_ends() -> None:
     assert not list(check_rebalances("g", loop(9), 6 * MINUTE))
     assert not list(check_rebalances("g", loop(10), 8 * MINUTE))
     assert list(check_rebalances("g", loop(22), 16 * MINUTE))  # the alert may still be firing
+
+
+@pytest.mark.parametrize("owner", [Consumer("app-1", "/10.0.0.1"), Consumer("app-2", "/10.0.0.2"), None])
+def test_failing_client_is_named_only_if_it_is_a_member(owner: Consumer | None) -> None:
+    lag = PartitionLag(partition=0, offset=10, lag=100, stalled_ms=6 * MINUTE, owner=owner)
+    finding = check_consumption(Consumption("g", "t", [lag], int(bool(owner)), 20 * MINUTE, error=ERROR))
+    assert finding is not None and ERROR.error in finding.cause
+    assert ("app-1" in finding.cause) == (owner == STUCK["owner"])
