@@ -20,6 +20,7 @@ from odradek.broker.monitoring.console.records.query import (
     parse_number,
     parse_record_query,
     parse_time_ms,
+    read_headers,
 )
 from odradek.broker.monitoring.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
 from odradek.broker.monitoring.http.policy import require_data_access
@@ -289,9 +290,11 @@ def _describe_record(
     row: RecordRow, batch: BatchHeader, record: RecordView, *, key_format: str, value_format: str
 ) -> RecordDetail:
     try:
-        headers = record.headers(max_count=MAX_HEADERS + 1)
+        headers = read_headers(record, MAX_HEADERS + 1)
     except InvalidBatch as error:
-        headers, row = (), row._replace(error=f"The headers cannot be read: {error}.")
+        headers, row = [], row._replace(error=f"The headers cannot be read: {error}.")
+    if headers is None:
+        headers, row = [], row._replace(error="The headers are too large to show.")
     return RecordDetail(
         row=row,
         batch=batch,
@@ -300,7 +303,7 @@ def _describe_record(
         key=format_content(record.key(), key_format),
         value=format_content(record.value(), value_format),
         headers=[
-            (to_text(name.encode("utf-8", "surrogateescape"), MAX_HEADER_BYTES), preview(value, 0, MAX_HEADER_BYTES))
+            (to_text(name, MAX_HEADER_BYTES), preview(value, 0, MAX_HEADER_BYTES))
             for name, value in headers[:MAX_HEADERS]
         ],
         has_more_headers=len(headers) > MAX_HEADERS,

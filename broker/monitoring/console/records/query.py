@@ -14,6 +14,8 @@ from odradek.protocol.records.view import RecordView
 
 MAX_HEADERS = 200
 """Further headers of a record are neither searched nor shown."""
+MAX_HEADERS_SIZE_BYTES = 1 << 20
+"""Decoding a header name of invalid UTF-8 holds the GIL for about 45 ms per MiB."""
 _BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
 
 
@@ -109,14 +111,15 @@ class RecordFilter:
             if key != self._key if self._is_whole_key else self._key not in key:
                 return False
         if self._has_header and not any(
-            self._header_name in (name, b"") and self._header_value in value for name, value in _read_headers(record)
+            self._header_name in (name, b"") and self._header_value in value
+            for name, value in _list_searched_headers(record)
         ):
             return False
         return (
             not self._text
             or self._text in (record.value() or b"")
             or self._text in (record.key() or b"")
-            or any(self._text in name or self._text in value for name, value in _read_headers(record))
+            or any(self._text in name or self._text in value for name, value in _list_searched_headers(record))
         )
 
 
@@ -129,6 +132,13 @@ def _with_length(field: bytes) -> bytes:
     return bytes(encode_varint(len(field))) + field
 
 
-def _read_headers(record: RecordView) -> list[tuple[bytes, bytes]]:
-    headers = record.headers(max_count=MAX_HEADERS)
-    return [(name.encode("utf-8", "surrogateescape"), value or b"") for name, value in headers]
+def read_headers(record: RecordView, max_count: int) -> list[tuple[bytes, bytes | None]] | None:
+    """Return a record's first `max_count` headers, or None if its headers are too large. Raises InvalidBatch."""
+    excess_bytes = record.body_size - MAX_HEADERS_SIZE_BYTES
+    if excess_bytes > 0 and excess_bytes > len(record.key() or b"") + len(record.value() or b""):
+        return None
+    return [(name.encode("utf-8", "surrogateescape"), value) for name, value in record.headers(max_count=max_count)]
+
+
+def _list_searched_headers(record: RecordView) -> list[tuple[bytes, bytes]]:
+    return [(name, value or b"") for name, value in read_headers(record, MAX_HEADERS) or ()]

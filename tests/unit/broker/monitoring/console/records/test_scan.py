@@ -215,3 +215,10 @@ async def test_throttled_scan_keeps_its_progress() -> None:
         await topic.read(start="oldest")
     assert ([row.offset for row in topic.state.list_rows()], topic.state.errors) == ([0], {})
     assert topic.fetch.call_count == 3
+
+
+async def test_oversized_headers_are_not_searched() -> None:
+    large = b"\xff" * (2 << 20)
+    records = [Record(large, headers=[(b"name", None)]), Record(headers=[(b"name" + large, None)])]
+    topic = FakeTopic([batches.build([record], base_offset=offset) for offset, record in enumerate(records)])
+    assert [row.offset for row in await topic.read(text="name")] == [0]
