@@ -13,6 +13,8 @@ from odradek.broker.monitoring.console.formatting import format_duration, format
 
 STUCK_MS = 2 * 60_000
 """A partition with lag whose offset has not moved for this long is stuck. Clients commit at least once a minute."""
+STALLED_MS = 30_000
+"""A growing lag is not blamed on slow processing if an offset has not moved for this long."""
 ABANDONED_MS = 5 * 60_000
 MARKER_LAG_MS = 14 * 60_000
 """A lag that is only a transaction marker is harmless, so it is reported just before OdradekGroupLags fires."""
@@ -160,7 +162,17 @@ def _check_speed(consumption: Consumption) -> Finding | None:
         return None
     subject, lag = f"Group {consumption.group_id}", _describe_lag(partitions)
     if is_growing:
-        return consumption.report(Problem.GROUP_BEHIND, f"{subject} is falling behind in {consumption.topic}: {lag}")
+        message = f"{subject} is falling behind in {consumption.topic}: {lag}"
+        stalled = max(partitions, key=lambda each: each.stalled_ms)
+        if stalled.stalled_ms < STALLED_MS:
+            return consumption.report(Problem.GROUP_BEHIND, message)
+        return consumption.report(
+            Problem.GROUP_BEHIND,
+            message,
+            f"Its offset in partition {stalled.partition} has not moved for "
+            f"{format_duration(stalled.stalled_ms / 1000)}, so it may be stuck rather than slow.",
+            "Look at the next record. If the offset does not move for 2 minutes, this warning names the cause.",
+        )._replace(record=(stalled.partition, stalled.offset))
     message = f"{subject} lags in {consumption.topic}: {lag}"
     if lags[-1] < lags[0]:
         cause = "The consumers are working through a backlog, which is shrinking."

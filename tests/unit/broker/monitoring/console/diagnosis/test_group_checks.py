@@ -42,6 +42,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "share growing": ({"lag": 5_000}, {"idle_ms": None, "recent_lags": [1_000, 3_000]}, "GROUP_BEHIND falling"),
     "deleted": ({"log_start_offset": 15}, {}, "GROUP_LOSES_RECORDS 5"),
     "growing": ({"lag_seconds": 90}, {"recent_lags": [20, 50, 80]}, "GROUP_BEHIND falling"),
+    "not yet stuck": ({"lag_seconds": 90, "stalled_ms": 80_000}, {"recent_lags": [20, 50, 80]}, "GROUP_BEHIND moved"),
     "catching up": ({"lag_seconds": 400}, {"recent_lags": [500, 300]}, "GROUP_BEHIND shrinking"),
 }
 
