@@ -201,7 +201,7 @@ def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str
         return (
             f"An open transaction{producer} holds the last stable offset of partition {stuck.partition} at "
             f"{blocker.first_offset:,}. A consumer with isolation.level=read_committed cannot read past it.",
-            "Make the producer commit or abort. The topic's page lists the transaction once it is 5 minutes old.",
+            "Make the producer commit or abort, or restart it. After 5 minutes, the transaction gets its own warning.",
         )
     if stuck.may_be_marker:
         return (
@@ -232,9 +232,10 @@ def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str
             "Check whether it has paused the partition, or fails on that record and seeks back to it.",
         )
     return (
-        f"{consumer} is alive but does not commit. Its last commit, {position}, was "
-        f"{format_duration(stuck.commit_age_ms / 1000)} ago.",
-        "Check that consumer's log and threads: it is blocked, fails on the next record, or never calls commit().",
+        f"{consumer} is alive but does not commit in partition {stuck.partition}. Its last commit there, offset "
+        f"{stuck.offset:,}, was {format_duration(stuck.commit_age_ms / 1000)} ago.",
+        "Check that consumer's log and threads: it is blocked, fails on the next record, or never calls commit(). "
+        "To skip the record, stop the group and shift the partition's offset by 1.",
     )
 
 
