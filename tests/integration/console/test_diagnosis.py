@@ -235,6 +235,8 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     assert ("secret" in text(page), "payer-1" in text(page)) == (not deployment.is_secured,) * 2
     page.set_viewport_size({"width": 375, "height": 740})
     assert page.evaluate(OVERFLOWING) == []
+    marked = page.locator("#groups-table tr", has_text="has a problem").locator("th").all_inner_texts()
+    assert "app-frozen" in marked and "app-healthy" not in marked
     page.get_by_role("link", name="Group app-frozen").click()
     assert "billing-7 on 127.0.0.1 is alive but does not commit" in text(page, "#problems")
     wait_for_problems(page, blocked_text, transaction, path="/topics/app-payments")
