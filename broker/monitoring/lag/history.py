@@ -112,14 +112,17 @@ class EndOffsets:
         self._by_topic: dict[str, dict[int, int | None]] = {}
 
     def compute_lags(self, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
-        """Return the index, committed offset and lag of each partition. The lag is None if no leader has reported."""
+        """Return the index, committed offset and lag of each partition.
+
+        The lag is None if no leader has reported, or if the offset is negative, which clients commit to mean "none".
+        """
         end_offsets = self._by_topic.setdefault(topic, {})
         positions = []
         for index, commit in commits.items():
             end_offset = end_offsets.get(index)
             if end_offset is None or end_offset < commit.offset:  # the commit may be newer than the lookup
                 end_offset = end_offsets[index] = self._find(topic, index)
-            lag = None if end_offset is None else end_offset - commit.offset
+            lag = None if end_offset is None or commit.offset < 0 else end_offset - commit.offset
             if lag is not None and lag < 0 and self._partitions.find((topic, index)) is None:
                 lag = 0  # a peer's end offset is cached
             positions.append((index, commit.offset, lag))
@@ -147,10 +150,6 @@ class LagHistory:
         self._clock = clock
         self._groups: dict[str, _GroupHistory] = {}
         self.partition_count = 0  # the committed offsets in the latest sample
-
-    def group_ids(self) -> list[str]:
-        """Return the groups that have samples."""
-        return list(self._groups)
 
     def has_lag(self) -> bool:
         """Return whether any group had a lag in the latest sample."""

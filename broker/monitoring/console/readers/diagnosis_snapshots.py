@@ -134,7 +134,7 @@ class ConsumptionReader:
             for topic in topics:
                 commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
                 async for index, offset, lag in sliced(end_offsets.compute_lags(topic, commits), self._time_slice):
-                    if lag is not None and lag > 0 and offset >= 0:
+                    if lag is not None and lag > 0:
                         seconds = ages.get((group_id, topic, str(index)), default_age)
                         age_ms = self._now_ms - commits[index].commit_timestamp_ms
                         yield group_id, topic, PartitionLag(index, offset, lag, seconds, commit_age_ms=age_ms)

@@ -127,7 +127,7 @@ def _build_group_row(group: AnyGroup, lags: Sequence[int | None]) -> GroupRow:
         state=group.state.value,
         member_count=len(group.members),
         partition_count=len(lags),
-        lag=sum(filter(None, lags)),
+        lag=sum(lag for lag in lags if lag and lag > 0),  # an offset beyond the log end must not hide other lags
     )
 
 
@@ -187,13 +187,10 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
                 )
                 for index, offset, lag in sorted(end_offsets.compute_lags(topic, commits))
             )
-    current = LagSample(
-        components.clock.now_ms(),
-        sum(max(row.lag or 0, 0) for row in offsets),
-        sum(row.committed_offset for row in offsets),
-    )
+    totals = _build_group_row(group, [row.lag for row in offsets])
+    current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
     return GroupDetail(
-        group=_build_group_row(group, [row.lag for row in offsets]),
+        group=totals,
         protocol=", ".join(sorted(group.assignor_counts))
         if isinstance(group, ConsumerGroup)
         else group.protocol_name or "",

@@ -57,4 +57,4 @@ async def test_history_is_bounded_and_prefers_active_groups(
     active.members["m"] = ConsumerGroupMember("m")
     harness.groups.add(active, {"t": {0: 1}})
     await harness.context.sample_lag()
-    assert harness.context.lag_history.group_ids() == ["active"]
+    assert [bool(harness.context.lag_history.samples(name)) for name in ("active", "g")] == [True, False]

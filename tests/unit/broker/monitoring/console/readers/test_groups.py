@@ -61,6 +61,13 @@ async def test_group_lag_is_summed_over_partitions(harness: StatusHarness) -> No
     )
 
 
+@pytest.mark.parametrize("offset", [-1, 100])
+async def test_offset_outside_the_log_does_not_change_the_total_lag(harness: StatusHarness, offset: int) -> None:
+    harness.groups.add(classic_group("g"), {"t": {0: 4, 1: offset}})
+    [row], _ = await read_groups(harness.context, HttpUser())
+    assert row.lag == 6
+
+
 async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> None:
     harness.groups.add(classic_group("g"))
     harness.groups.partitions["loading"] = 1
