@@ -10,11 +10,12 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.scheduler import TimeSlice
@@ -30,6 +31,8 @@ MAX_SERIES = 10_000
 """Limit on the (group, topic) pairs, each of which takes about 3 KB. Groups with members take priority."""
 MAX_PARTITIONS = 100_000
 """No further series is sampled after this many committed offsets."""
+MAX_UNCOMMITTED_TOPICS = 20
+"""The subscribed topics that are checked for a group without offsets."""
 
 _Position = tuple[int, int, int | None]
 """A partition's index, committed offset and lag."""
@@ -110,6 +113,7 @@ class EndOffsets:
         self._partitions = partitions
         self._peers = peers
         self._by_topic: dict[str, dict[int, int | None]] = {}
+        self._has_records: dict[str, bool] = {}
 
     def compute_lags(self, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
         """Return the index, committed offset and lag of each partition.
@@ -128,6 +132,22 @@ class EndOffsets:
             positions.append((index, commit.offset, lag))
         return positions
 
+    def has_records(self, topic: str, partition_count: int) -> bool:
+        """Return whether a consumer that starts at the earliest offsets of a topic has anything to read."""
+        if topic not in self._has_records:
+            self._has_records[topic] = any(
+                (self._find(topic, index) or 0) > self.find_start_offset(topic, index)
+                for index in range(partition_count)
+            )
+        return self._has_records[topic]
+
+    def find_start_offset(self, topic: str, index: int) -> int:
+        """Return the log start offset of a partition, or 0 if it is unknown."""
+        if (partition := self._partitions.find((topic, index))) is not None:
+            return partition.log.log_start_offset
+        peer = None if self._peers is None else self._peers.partitions.get((topic, index))
+        return 0 if peer is None else peer.start_offset
+
     def _find(self, topic: str, index: int) -> int | None:
         if (partition := self._partitions.find((topic, index))) is not None:
             return partition.log.consumable_end_offset if partition.is_leader else None
@@ -142,6 +162,11 @@ class LagHistory:
         partitions: The partitions hosted on this broker.
         peers: The offsets of partitions that other brokers lead. None on a single node.
         clock: Source of wall clock and monotonic time.
+
+    Attributes:
+        partition_count: The number of committed offsets in the latest sample.
+        uncommitted: For each consumer group with members but no offsets, the subscribed topics that have records, and
+            the time of the first sample in which that was the case.
     """
 
     def __init__(self, partitions: PartitionManager, peers: PeerOffsets | None, clock: Clock) -> None:
@@ -149,7 +174,8 @@ class LagHistory:
         self._peers = peers
         self._clock = clock
         self._groups: dict[str, _GroupHistory] = {}
-        self.partition_count = 0  # the committed offsets in the latest sample
+        self.partition_count = 0
+        self.uncommitted: dict[str, dict[str, int]] = {}
 
     def has_lag(self) -> bool:
         """Return whether any group had a lag in the latest sample."""
@@ -187,7 +213,7 @@ class LagHistory:
                     by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
         end_offsets, time_slice = EndOffsets(self._partitions, self._peers), TimeSlice(self._clock.monotonic_ns)
         now_ms, series_count, partition_count = self._clock.now_ms(), 0, 0
-        histories = {}
+        histories, uncommitted = {}, {}
         for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
             if series_count >= MAX_SERIES or partition_count >= MAX_PARTITIONS:
                 break
@@ -202,8 +228,22 @@ class LagHistory:
                 series_count += len(positions)
                 history = histories[group.group_id] = self._groups.get(group.group_id) or _GroupHistory()
                 history.add_sample(positions, now_ms)
+            elif group.members and group.group_type != "share":
+                topics = uncommitted[group.group_id] = self._sample_uncommitted(group, image, end_offsets, now_ms)
+                series_count += len(topics)
+                await time_slice.maybe_yield()
             await time_slice.count_item_and_maybe_yield()
-        self._groups, self.partition_count = histories, partition_count
+        self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count
+
+    def _sample_uncommitted(
+        self, group: AnyGroup, image: MetadataImage, end_offsets: EndOffsets, now_ms: int
+    ) -> dict[str, int]:
+        previous = self.uncommitted.get(group.group_id, {})
+        return {
+            name: previous.get(name, now_ms)
+            for name in islice(group.subscribed_topic_names, MAX_UNCOMMITTED_TOPICS)
+            if (topic := image.topics_by_name.get(name)) and end_offsets.has_records(name, len(topic.partitions))
+        }
 
 
 def _add_up(columns: Iterable[Sequence[float]]) -> list[int]:

@@ -52,7 +52,7 @@ class PeerPartition:
 
 
 class PeerOffsets:
-    """Caches the offsets of the topics for which this broker's groups have committed offsets.
+    """Caches the offsets of the topics that this broker's consumer groups consume.
 
     Args:
         node_id: This broker's id.
@@ -88,7 +88,8 @@ class PeerOffsets:
     async def _refresh(self, client: PeerClient, image: MetadataImage, shards: list[GroupCoordinatorShard]) -> None:
         names: set[str] = set()
         async for shard, group in sliced((each, group) for each in shards for group in list(each.all_groups())):
-            names.update(shard.offsets.get_group_offsets(group.group_id))
+            if group.group_type != "share":
+                names.update(shard.offsets.get_group_offsets(group.group_id) or group.subscribed_topic_names)
         led_elsewhere = (
             (topic, index, partition.leader)
             for name in names

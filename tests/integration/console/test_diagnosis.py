@@ -184,6 +184,10 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     frozen = RawConsumerMember(scene.connect("billing-7"), "app-frozen", "frozen")
     frozen.join("app-orders")
     eventually(lambda: frozen.report_owned() and frozen.assigned)
+    scene.client.create_topic("app-empty")
+    new, idle = (RawConsumerMember(scene.connect(name), f"app-{name}", name) for name in ("new", "idle"))
+    new.join("app-orders")
+    idle.join("app-empty")  # healthy
     slow = scene.join("app-slow", "app-clicks", 1)
     producer = RawProducer(scene.connect("payer"), "payer-1", timeout_ms=900_000).init()
     producer.add_partitions("app-payments", 0)
@@ -225,6 +229,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     loop = "app-flapping has rebalanced 12 times...left the group...flapper on 127.0.0.1"
     expected = [
         *(late, frozen_text, blocked_text, transaction, loop),
+        "app-new has never committed an offset...records in app-orders for 6",
         "app-stopped is not consuming app-orders: 9 records and...has no members",
         "app-queue has been stuck...9 records behind...none has accepted or rejected the record at offset 1",
         "app-slow is falling behind in app-clicks: 18 records and",
@@ -254,6 +259,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     wait_for_problems(page, "OffsetCommit requests...3 times with STALE_MEMBER_EPOCH", path="/groups/app-frozen")
 
     frozen.leave()
+    new.leave()
     assert producer.finish(commit=True) == 0
     eventually(lambda: client.end_offset("app-payments") == RECORD_COUNT + 3)
     blocked.commit("app-payments", RECORD_COUNT + 3)

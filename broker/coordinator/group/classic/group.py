@@ -410,6 +410,11 @@ class ClassicGroup:
             return None
         return parse_subscribed_topics(*(member.metadata(self.protocol_name) for member in self.members.values()))
 
+    @property
+    def subscribed_topic_names(self) -> frozenset[str]:
+        """The topics that members subscribe to. Empty if they are unknown."""
+        return self.subscribed_topics or frozenset()
+
     def is_subscribed_to(self, topic: str) -> bool:
         """Return whether a member subscribes to the topic.
 

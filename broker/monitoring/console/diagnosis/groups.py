@@ -26,6 +26,8 @@ GROWING_SECONDS = 60
 REBALANCE_WINDOW_MS = 10 * 60_000
 LOOP_REBALANCE_COUNT = 10
 QUIET_MS = 60_000
+CONSOLE_CONSUMER_PREFIX = "console-consumer-"
+"""kafka-console-consumer.sh does not commit offsets for the groups whose ids it generates."""
 
 
 class Consumer(NamedTuple):
@@ -138,6 +140,26 @@ def check_consumption(consumption: Consumption) -> Finding | None:
     if (error := consumption.error) is not None:
         return consumption.report(Problem.GROUP_ABANDONED, message, *_explain_error(error))
     return consumption.report(Problem.GROUP_ABANDONED, message)
+
+
+def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RepeatedError | None) -> Iterator[Finding]:
+    """Report a group with members but no offsets, if `topic` has had records for `waiting_ms`.
+
+    Args:
+        group_id: The group.
+        topic: A topic that it subscribes to.
+        waiting_ms: How long the group has had members while the topic had records.
+        error: The most frequent recent error of the group's clients.
+    """
+    if waiting_ms >= STUCK_MS and not group_id.startswith(CONSOLE_CONSUMER_PREFIX):
+        message = (
+            f"Group {group_id} has never committed an offset, although it has had members and records in {topic} "
+            f"for {format_duration(waiting_ms / 1000)}"
+        )
+        cause, next_step = ("", "") if error is None else _explain_error(error)
+        yield Finding(
+            Problem.GROUP_NEVER_COMMITTED, message, topic=topic, group_id=group_id, cause=cause, next_step=next_step
+        )
 
 
 def _describe_lag(partitions: Sequence[PartitionLag]) -> str:

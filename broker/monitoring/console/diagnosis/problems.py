@@ -137,6 +137,13 @@ class Problem(Enum):
         "The group has members, but its offsets do not advance.",
         "Read the logs of the consumers.",
     )
+    GROUP_NEVER_COMMITTED = ProblemType(
+        _WARNING,
+        "",
+        "Its members are stuck on their first record, never commit, or wait for new records because "
+        "auto.offset.reset is latest.",
+        "Read the logs of the consumers. To read the existing records, set auto.offset.reset=earliest.",
+    )
     GROUP_ABANDONED = ProblemType(
         _WARNING,
         "GroupLost",

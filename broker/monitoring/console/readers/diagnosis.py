@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usage
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
-from odradek.broker.monitoring.console.diagnosis.groups import check_consumption, check_rebalances
+from odradek.broker.monitoring.console.diagnosis.groups import check_consumption, check_rebalances, check_uncommitted
 from odradek.broker.monitoring.console.diagnosis.problems import Finding, Problem, get_visibility
 from odradek.broker.monitoring.console.diagnosis.transactions import HANGING_GRACE_MS, check_hanging, check_long_running
 from odradek.broker.monitoring.console.diagnosis.trends import check_trends
@@ -146,9 +146,12 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     open_transactions = await read_open_transactions(components, active)
     findings = await collect(check_hanging(open_transactions, hanging_ms))
     findings += await collect(check_long_running(active, now_ms))
-    async for consumption in ConsumptionReader(components, coordinators, open_transactions).read():
+    reader = ConsumptionReader(components, coordinators, open_transactions)
+    async for consumption in reader.read():
         if (finding := check_consumption(consumption)) is not None:
             findings.append(finding)
+    async for group_id, topic, waiting_ms, error in reader.read_uncommitted():
+        findings += check_uncommitted(group_id, topic, waiting_ms, error)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
         findings += check_rebalances(group_id, rebalances, now_ms)
     return findings

@@ -25,9 +25,9 @@ from odradek.broker.monitoring.console.diagnosis.transactions import OpenTransac
 from odradek.broker.monitoring.console.model import RequestErrorRow
 from odradek.broker.monitoring.console.readers.groups import read_assignment
 from odradek.broker.monitoring.console.readers.request_errors import read_all_request_errors
-from odradek.broker.monitoring.lag.history import EndOffsets
+from odradek.broker.monitoring.lag.history import EndOffsets, Stall
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.storage.types import TopicPartition
 
 MIN_ERROR_COUNT = 3
@@ -83,6 +83,7 @@ class ConsumptionReader:
         self._transactions = dict(transactions)
         self._now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
+        self._end_offsets = EndOffsets(components.partitions, components.peer_offsets)
         self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
         for row in read_all_request_errors(components):
             if row.total >= MIN_ERROR_COUNT and self._now_ms - row.last_ms < STUCK_MS:
@@ -93,12 +94,9 @@ class ConsumptionReader:
         if not self._components.lag_history.has_lag():
             return
         snapshot = await self._components.read_lag()
-        shards = self._coordinators.groups.shards()
-        groups = {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
+        groups = self._list_groups()
         last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
-        lags: defaultdict[tuple[str, str], list[PartitionLag]] = defaultdict(list)
-        async for group_id, topic, partition in self._read_lags(snapshot, {key: groups[key][0] for key in groups}):
-            lags[group_id, topic].append(self._add_log_state(group_id, topic, partition))
+        lags = await self._read_lags(snapshot, {key: shard for key, (shard, _) in groups.items()})
         await self._add_peer_transactions(lags)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
             group = groups[group_id][1]
@@ -117,31 +115,58 @@ class ConsumptionReader:
             stuck = find_stuck(partitions)
             yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
 
+    async def read_uncommitted(self) -> AsyncIterator[tuple[str, str, int, RepeatedError | None]]:
+        """Yield the arguments of `check_uncommitted` for each group that has members but no offsets."""
+        uncommitted = self._components.lag_history.uncommitted
+        groups = self._list_groups() if uncommitted else {}
+        async for group_id in sliced(uncommitted.keys() & groups.keys(), self._time_slice):
+            shard, group = groups[group_id]
+            if group.members and not shard.offsets.get_group_offsets(group_id):  # the sample may be outdated
+                for topic, since_ms in uncommitted[group_id].items():
+                    yield group_id, topic, self._now_ms - since_ms, self._find_error(group_id, topic, None)
+
+    def _list_groups(self) -> dict[str, tuple[GroupCoordinatorShard, AnyGroup]]:
+        shards = self._coordinators.groups.shards()
+        return {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
+
     async def _read_lags(
         self, snapshot: LagSnapshot, shards: Mapping[str, GroupCoordinatorShard]
-    ) -> AsyncIterator[tuple[str, str, PartitionLag]]:
-        """Yield the group id, topic and lag of each partition that has one.
+    ) -> dict[tuple[str, str], list[PartitionLag]]:
+        """Return the partitions that have a lag, by group id and topic.
 
         The snapshot omits rows to limit the number of metrics, so only the ages and the share groups are taken from it.
         """
-        components = self._components
-        end_offsets = EndOffsets(components.partitions, components.peer_offsets)
+        history = self._components.lag_history
         ages = dict(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True))
         max_ages = dict(zip(snapshot.group_labels, snapshot.max_lag_seconds, strict=True))
+        lags: dict[tuple[str, str], list[PartitionLag]] = {}
         async for group_id, shard in sliced(shards.items(), self._time_slice):
-            topics = [topic for topic, history in components.lag_history.topics(group_id).items() if history.stalled]
-            default_age = max_ages.get((group_id,)) if len(topics) == 1 else None
-            for topic in topics:
+            stalls = {topic: series.stalled for topic, series in history.topics(group_id).items() if series.stalled}
+            default_age = max_ages.get((group_id,)) if len(stalls) == 1 else None
+            async for topic in sliced(stalls, self._time_slice):
                 commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
-                async for index, offset, lag in sliced(end_offsets.compute_lags(topic, commits), self._time_slice):
-                    if lag is not None and lag > 0:
-                        seconds = ages.get((group_id, topic, str(index)), default_age)
-                        age_ms = self._now_ms - commits[index].commit_timestamp_ms
-                        yield group_id, topic, PartitionLag(index, offset, lag, seconds, commit_age_ms=age_ms)
+                if partitions := await collect(
+                    PartitionLag(
+                        partition=index,
+                        offset=offset,
+                        lag=lag,
+                        lag_seconds=ages.get((group_id, topic, str(index)), default_age),
+                        stalled_ms=(stalled_ms := self._measure_stall_ms(stalls[topic].get(index), offset)),
+                        log_start_offset=self._end_offsets.find_start_offset(topic, index),
+                        commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
+                        may_be_marker=lag == 1 and stalled_ms > 0 and self._may_be_marker(topic, index, offset),
+                    )
+                    for index, offset, lag in self._end_offsets.compute_lags(topic, commits)
+                    if lag is not None and lag > 0
+                ):
+                    lags[group_id, topic] = partitions
         share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
         async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
             if lag and group_id in shards:
-                yield group_id, topic, PartitionLag(int(label), offset, lag)
+                series, index = history.topics(group_id).get(topic), int(label)
+                stalled_ms = self._measure_stall_ms(None if series is None else series.stalled.get(index), offset)
+                lags.setdefault((group_id, topic), []).append(PartitionLag(index, offset, lag, stalled_ms=stalled_ms))
+        return lags
 
     def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
         """Return the samples that cover the last STUCK_MS, or none if the history is shorter."""
@@ -150,25 +175,15 @@ class ConsumptionReader:
         count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
         return () if series is None or len(series.lags) < count else series.lags[-count:]
 
-    def _add_log_state(self, group_id: str, topic: str, lag: PartitionLag) -> PartitionLag:
-        history = self._components.lag_history.topics(group_id).get(topic)
-        stall = None if history is None else history.stalled.get(lag.partition)
-        stalled_ms = self._now_ms - stall.since_ms if stall is not None and stall.offset == lag.offset else 0
-        key, peers = (topic, lag.partition), self._components.peer_offsets
-        start_offset, may_be_marker = 0, lag.lag == 1 and stalled_ms > 0
-        if (partition := self._components.partitions.find(key)) is not None:
-            start_offset = partition.log.log_start_offset
-            may_be_marker = may_be_marker and any(
-                entry.last_offset < lag.offset and entry.coordinator_epoch >= 0 and not entry.has_ongoing_transaction
-                for entry in partition.log.active_producers()
-            )
-        elif peers is not None and key in peers.partitions:
-            start_offset = peers.partitions[key].start_offset
-        is_share = lag.commit_age_ms is None
-        return lag._replace(
-            stalled_ms=stalled_ms,
-            log_start_offset=0 if is_share else start_offset,
-            may_be_marker=may_be_marker and not is_share,
+    def _measure_stall_ms(self, stall: Stall | None, offset: int) -> int:
+        return self._now_ms - stall.since_ms if stall is not None and stall.offset == offset else 0
+
+    def _may_be_marker(self, topic: str, index: int, offset: int) -> bool:
+        """Return whether the last offset of a partition may hold a transaction marker. True for another leader."""
+        partition = self._components.partitions.find((topic, index))
+        return partition is None or any(
+            entry.last_offset < offset and entry.coordinator_epoch >= 0 and not entry.has_ongoing_transaction
+            for entry in partition.log.active_producers()
         )
 
     async def _add_peer_transactions(self, lags: Mapping[tuple[str, str], Sequence[PartitionLag]]) -> None:

@@ -97,9 +97,7 @@ async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Co
 
 
 def _is_subscribed(group: AnyGroup, topic: str) -> bool:
-    if isinstance(group, ConsumerGroup):
-        return group.is_subscribed_to(topic)
-    return topic in (group.subscribed_topics or ())
+    return group.is_subscribed_to(topic) if isinstance(group, ConsumerGroup) else topic in group.subscribed_topic_names
 
 
 async def _read_share_offsets(
