@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
 
 HTTP_EXECUTOR = "http"
+LARGE_BROKER_SIZE = 2_000
+"""In partitions plus committed offsets."""
 
 
 class Coordinators(Protocol):
@@ -159,6 +161,11 @@ class MonitoredComponents:
         """Add a sample to `lag_history`, unless the coordinators have not started."""
         if (coordinators := self.get_coordinators()) is not None:
             await self.lag_history.take_sample(coordinators.groups, coordinators.image)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the diagnosis takes too long for a console page to wait for it."""
+        return len(self.partitions) + self.lag_history.partition_count > LARGE_BROKER_SIZE
 
     @property
     def uptime_seconds(self) -> float:

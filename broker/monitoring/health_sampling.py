@@ -56,15 +56,6 @@ async def sample_health(components: MonitoredComponents) -> HealthSample:
     return sample
 
 
-async def sample_health_periodically(components: MonitoredComponents) -> None:
-    """Sample the health of `components`, and the end offsets that bound the age of unconsumed records."""
-    if components.lifecycle.current_phase != "running":
-        return
-    await sample_health(components)
-    if components.lag_history.has_lag():
-        await components.read_lag()  # otherwise records with old timestamps would look like a lag
-
-
 def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> None:
     stats = components.stats
     for api, api_stats in stats.requests.items():

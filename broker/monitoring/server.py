@@ -13,7 +13,6 @@ from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredCompone
 from odradek.broker.monitoring.console import lazy
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
-from odradek.broker.monitoring.health_sampling import sample_health_periodically
 from odradek.broker.monitoring.http.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.monitoring.http.server import HttpGate, HttpServer
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
@@ -71,8 +70,9 @@ class MonitoringServer:
             sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
         )
         routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
+        self._console = lazy.LazyConsolePages(components, run_in_executor, gc_guard)
         if self._is_console_enabled:
-            routes = {**lazy.LazyConsolePages(components, run_in_executor, gc_guard).routes(), **routes}
+            routes = {**self._console.routes(), **routes}
         hint = lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT
         self._server = HttpServer(routes, hint, gate, form_routes=lazy.FORM_PATHS)
         self.port: int | None = None  # the bound port, set by open()
@@ -105,7 +105,7 @@ class MonitoringServer:
             self._scheduler.schedule_periodic(
                 "health samples",
                 HEALTH_SAMPLE_INTERVAL_MS,
-                partial(sample_health_periodically, self._components),
+                self._console.check_health,
                 initial_delay_ms=SAMPLE_INTERVAL_MS,
             )
 

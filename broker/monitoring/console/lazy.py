@@ -1,13 +1,19 @@
-"""Registers the console routes and imports their implementation on the first request."""
+"""Registers the console routes and imports their implementation on first use."""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.console import ASSET_CONTENT_TYPES
+from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.monitoring.http import policy
-from odradek.broker.monitoring.http.server import HttpError, HttpHandler, HttpRequest, HttpResponse, HttpRoutes
+from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse, HttpRoutes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.gc_tuning import GcGuard
+
+if TYPE_CHECKING:
+    from odradek.broker.monitoring.console.pages import ConsolePages
 
 FORM_PATHS = ("/new-topic", "/topics/", "/groups/")
 PATHS = ("/", "/status.json", "/topics", "/groups", *FORM_PATHS, *ASSET_CONTENT_TYPES)
@@ -30,12 +36,25 @@ class LazyConsolePages:
         self._components = components
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
-        self._handler: HttpHandler | None = None  # set by the first request
+        self._pages: ConsolePages | None = None
         self._request_count = 0
 
     def routes(self) -> HttpRoutes:
         """Return the console handlers by path."""
         return dict.fromkeys(PATHS, self._serve)
+
+    async def check_health(self) -> None:
+        """Add to the health history. A large broker runs the whole diagnosis, so that no page has to wait for it."""
+        components = self._components
+        if components.lifecycle.current_phase != "running":
+            return
+        if components.is_large:
+            with self._gc_guard():
+                await (await self._load_pages()).prepare()
+            return
+        await sample_health(components)
+        if components.lag_history.has_lag():
+            await components.read_lag()  # samples the end offsets, or records with old timestamps would look like a lag
 
     async def _serve(self, request: HttpRequest) -> HttpResponse:
         request = policy.admit(
@@ -46,9 +65,7 @@ class LazyConsolePages:
         self._request_count += 1
         try:
             with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
-                if self._handler is None:
-                    self._handler = await self._run_in_executor(self._load)
-                return await self._handler(request)
+                return await (await self._load_pages()).serve(request)
         finally:
             self._request_count -= 1
 
@@ -57,7 +74,12 @@ class LazyConsolePages:
         hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
         return hosts if config.http_listener is None else [*hosts, config.http_listener[0]]
 
-    def _load(self) -> HttpHandler:
+    async def _load_pages(self) -> ConsolePages:
+        if self._pages is None:
+            self._pages = await self._run_in_executor(self._import_pages)
+        return self._pages
+
+    def _import_pages(self) -> ConsolePages:
         from odradek.broker.monitoring.console.pages import ConsolePages
 
-        return ConsolePages(self._components, self._run_in_executor).serve
+        return ConsolePages(self._components, self._run_in_executor)

@@ -1,4 +1,4 @@
-"""Routing and the main pages of the console, imported on the first request.
+"""Routing and the main pages of the console, imported by `lazy`.
 
 Broker state is read on the event loop and then rendered as HTML or JSON in an executor. The readers omit whatever
 the request's user may not describe, so sorting, search and totals never see it.
@@ -6,6 +6,7 @@ the request's user may not describe, so sorting, search and totals never see it.
 
 from __future__ import annotations
 
+import asyncio
 import os.path
 
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -17,26 +18,23 @@ from odradek.broker.monitoring.console.actions.topics import create_topic, delet
 from odradek.broker.monitoring.console.client import ConsoleClient, Throttles
 from odradek.broker.monitoring.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.monitoring.console.context import PageContext, PageHandler, PageRenderers
-from odradek.broker.monitoring.console.model import (
-    Overview,
-    Visibility,
-)
-from odradek.broker.monitoring.console.pagination import (
-    decode_path_segment,
-)
+from odradek.broker.monitoring.console.model import Overview, Visibility
+from odradek.broker.monitoring.console.pagination import decode_path_segment
 from odradek.broker.monitoring.console.readers.activity import read_jobs, read_log_dir_moves, read_traffic
 from odradek.broker.monitoring.console.readers.cluster import read_cluster
+from odradek.broker.monitoring.console.readers.diagnosis import start_diagnosis
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
 from odradek.broker.monitoring.console.readers.resources import read_inventory, read_object_store
 from odradek.broker.monitoring.console.readers.security import read_security
 from odradek.broker.monitoring.console.records.pages import RecordBrowser
-from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, render
+from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, render
 from odradek.broker.monitoring.console.serialization import encode_json, truncate_overview
 from odradek.broker.monitoring.http.server import HttpError, HttpRequest, HttpResponse
 from odradek.broker.runtime.executors import RunInExecutor
 
 HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
+_OVERVIEW_TEMPLATES = ("overview.html", "base.html", "macros.html", "problems.html")
 
 
 class ConsolePages:
@@ -71,6 +69,11 @@ class ConsolePages:
             "/topics/*/settings": edit_settings,
             "/groups/*/reset-offsets": reset_offsets,
         }
+
+    async def prepare(self) -> None:
+        """Compile the overview's templates and refresh the diagnosis, so that the next page waits for neither."""
+        await self._run_in_executor(lambda: [ENVIRONMENT.get_template(name) for name in _OVERVIEW_TEMPLATES])
+        await asyncio.shield(start_diagnosis(self._components))
 
     async def serve(self, request: HttpRequest) -> HttpResponse:
         """Like `handle`, but show a browser an HttpError as a page."""

@@ -35,9 +35,9 @@ from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.runtime.slicing import collect, sliced
 
 CACHE_NS = 1_000_000_000
-MAX_AWAITED_SIZE = 2_000
-"""With more partitions and committed offsets, a page shows the previous findings instead of waiting for new ones."""
-MAX_STALE_NS = 60_000_000_000
+BACKGROUND_REFRESH_NS = 10_000_000_000
+MAX_STALE_NS = 90_000_000_000
+"""A page of a large broker shows findings up to this age, which exceeds the interval of their periodic refresh."""
 MAX_PEER_ISSUES = 2_000
 UPLOAD_BACKLOG_MS = 30 * 60_000
 BLOCKED_DELIVERY_MS = 30 * 86_400_000
@@ -56,18 +56,25 @@ _caches: WeakKeyDictionary[MonitoredComponents, _Cache] = WeakKeyDictionary()
 async def diagnose(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
     """Return the problems in `components` that `user` may see, except for those of `check_broker`."""
     cache = _caches.setdefault(components, _Cache())
+    age_ns = components.clock.monotonic_ns() - cache.refreshed_ns
+    if age_ns >= (MAX_STALE_NS if components.is_large else CACHE_NS):
+        await asyncio.shield(start_diagnosis(components))
+    elif age_ns >= BACKGROUND_REFRESH_NS:
+        start_diagnosis(components)
+    return await _to_issues(cache.findings, user)
+
+
+def start_diagnosis(components: MonitoredComponents) -> asyncio.Task[None]:
+    """Return the task that refreshes the findings for `components`, starting one unless it is running."""
+    cache = _caches.setdefault(components, _Cache())
 
     async def refresh() -> None:
         cache.findings = await _find_problems(components)
         cache.refreshed_ns = components.clock.monotonic_ns()
 
-    if (age_ns := components.clock.monotonic_ns() - cache.refreshed_ns) >= CACHE_NS:
-        if cache.refresh is None or cache.refresh.done():
-            cache.refresh = components.console_tasks.spawn("diagnosis", refresh())
-        size = len(components.partitions) + components.lag_history.partition_count
-        if size <= MAX_AWAITED_SIZE or age_ns > MAX_STALE_NS:
-            await asyncio.shield(cache.refresh)
-    return await _to_issues(cache.findings, user)
+    if cache.refresh is None or cache.refresh.done():
+        cache.refresh = components.console_tasks.spawn("diagnosis", refresh())
+    return cache.refresh
 
 
 async def read_issues(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
