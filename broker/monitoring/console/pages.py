@@ -24,7 +24,7 @@ from odradek.broker.monitoring.console.readers.activity import read_jobs, read_l
 from odradek.broker.monitoring.console.readers.cluster import read_cluster
 from odradek.broker.monitoring.console.readers.diagnosis import start_diagnosis
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
-from odradek.broker.monitoring.console.readers.resources import read_inventory, read_object_store
+from odradek.broker.monitoring.console.readers.resources import read_object_store
 from odradek.broker.monitoring.console.readers.security import read_security
 from odradek.broker.monitoring.console.records.pages import RecordBrowser
 from odradek.broker.monitoring.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, render
@@ -130,7 +130,7 @@ class ConsolePages:
 
     async def _read_overview_page(self, page: PageContext) -> PageRenderers:
         components, user = self._components, page.user
-        inventory, request_errors = await read_inventory(components, user), await gather_request_errors(page)
+        inventory, request_errors = await resources.gather_inventory(page), await gather_request_errors(page)
         overview = Overview(
             broker=read_broker_summary(components, user), inventory=inventory, request_errors=request_errors
         )

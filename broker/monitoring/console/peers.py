@@ -25,7 +25,7 @@ from odradek.broker.monitoring.console.context import PageContext
 from odradek.broker.monitoring.console.readers.diagnosis import read_issues
 from odradek.broker.monitoring.console.readers.groups import read_group, read_groups, read_record_timestamps
 from odradek.broker.monitoring.console.readers.request_errors import read_request_errors
-from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_topic
+from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_inventory, read_topic
 from odradek.broker.monitoring.console.readers.retention import read_retention
 from odradek.broker.monitoring.http.server import HttpError, HttpUser
 
@@ -39,6 +39,7 @@ READERS: dict[str, Reader[Any]] = {
         read_group,
         read_groups,
         read_hosted_topics,
+        read_inventory,
         read_issues,
         read_record_timestamps,
         read_request_errors,

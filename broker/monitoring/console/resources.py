@@ -10,6 +10,7 @@ from odradek.broker.monitoring.console.context import PageContext, PageHandler, 
 from odradek.broker.monitoring.console.model import (
     GroupDetail,
     GroupRow,
+    Inventory,
     OffsetRow,
     PartitionRow,
     SettingRow,
@@ -38,7 +39,7 @@ from odradek.broker.monitoring.console.readers.groups import (
     read_record_timestamps,
 )
 from odradek.broker.monitoring.console.readers.health import read_broker_summary
-from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_topic
+from odradek.broker.monitoring.console.readers.resources import read_hosted_topics, read_inventory, read_topic
 from odradek.broker.monitoring.console.readers.retention import read_retention
 from odradek.broker.monitoring.console.rendering import render
 from odradek.broker.monitoring.http.server import HttpError
@@ -57,6 +58,21 @@ _SUMMED_FIELDS = [
     "pending_count",
     "remote_size_bytes",
 ]
+
+
+async def gather_inventory(page: PageContext) -> Inventory:
+    """Return the inventory of this broker, with the topic totals and the groups of all brokers that respond."""
+    results, _ = await read_from_all(page, read_inventory)
+    own, *peers = parts = list(results.values())
+
+    def merge() -> Inventory:
+        return own._replace(
+            topics=tuple(merge_topics(*(part.topics for part in parts))),
+            groups=_merge_groups(part.groups for part in parts),
+            groups_error=next((part.groups_error for part in parts if part.groups_error), ""),
+        )
+
+    return await page.run_in_executor(merge) if peers else own
 
 
 async def show_topics(page: PageContext) -> PageRenderers:

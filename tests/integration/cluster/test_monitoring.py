@@ -104,8 +104,8 @@ def test_lag_includes_partitions_of_other_brokers(cluster: Cluster, coordinator:
     assert values(cluster, "odradek_cluster_peer_log_start_offset") == [0, 0]
     [name] = [m.name for m in list_metrics() if m.is_per_partition and "group" in m.name and "seconds" in m.name]
     eventually(lambda: len([value for value in values(cluster, name) if value > 0]) == 3, timeout_s=TIMEOUT_S)
-    assert [group["lag"] for group in status(cluster, coordinator)["inventory"]["groups"]] == [9]
     for node_id in (1, 2, 3):
+        assert [group["lag"] for group in status(cluster, node_id)["inventory"]["groups"]] == [9]
         assert "9 records" in cluster[node_id].http_get("/groups/g")
 
 
@@ -117,7 +117,7 @@ def test_console_shows_the_cluster(cluster: Cluster) -> None:
         t["partition_count"] for t in overview["inventory"]["topics"]
     )
     [topic] = [row for row in overview["inventory"]["topics"] if row["name"] == "t"]
-    assert (topic["offline_count"], topic["elsewhere_count"]) == (0, 2)
+    assert (topic["offline_count"], topic["elsewhere_count"]) == (0, 0)
     assert 'id="brokers-table"' in cluster[2].http_get("/")
     page = cluster[2].http_get("/topics/t")
     assert "on broker" not in page and ">offline<" not in page

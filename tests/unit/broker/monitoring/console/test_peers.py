@@ -45,6 +45,7 @@ async def call(harness: StatusHarness, name: str, *args: Any, version: str = __v
         ("read_group", ["unknown"]),
         ("read_groups", [None]),
         ("read_hosted_topics", []),
+        ("read_inventory", []),
         ("read_record_timestamps", [["t", "t"], [0, 1], [4, 0]]),
         ("read_retention", ["t", 0, 3, 1]),
         ("read_topic", ["t"]),
