@@ -13,6 +13,11 @@ from odradek.storage.types import TopicPartition
 
 MAX_DELIVERY_DELAY_MS = 60_000
 MAX_OVERDUE_TOPICS = 100
+MAX_CLEANER_WAIT_S = 3_600
+MAX_COMPACTION_DELAY_MS = 600_000
+MAX_LIMIT_USAGE = 0.8
+SLOW_SECONDS = {"slow_produce": 1.0, "slow_loop": 0.1, "late_deliveries": 1.0, "slow_syncs": 1.0, "slow_commits": 0.5}
+"""For each series of slow observations, the histogram bound above which they count."""
 _SERVER_ERRORS = (ErrorCode.UNKNOWN_SERVER_ERROR, ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.CORRUPT_MESSAGE)
 
 
@@ -24,9 +29,9 @@ class _SampleBuilder:
         if value:
             self.series[name][label] = self.series[name].get(label, 0) + value
 
-    def add_slow(self, name: str, histogram: Histogram, bound_seconds: float, label: str = "") -> None:
-        """Add the number of observations above one of the histogram's bounds, and the number of all."""
-        self.add(name, sum(histogram.counts[histogram.bounds.index(bound_seconds) + 1 :]), label)
+    def add_slow(self, name: str, histogram: Histogram, label: str = "") -> None:
+        """Add the number of observations above the series' bound, and the number of all."""
+        self.add(name, sum(histogram.counts[histogram.bounds.index(SLOW_SECONDS[name]) + 1 :]), label)
         self.add(f"{name}.total", histogram.count, label)
 
 
@@ -67,18 +72,17 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
             builder.add("errors.total", api_stats.latency.count, api)
         if api == "produce":
             builder.add("produce_timeouts", api_stats.errors.get(ErrorCode.REQUEST_TIMED_OUT, 0))
-            builder.add_slow("slow_produce", api_stats.latency, 1.0)
+            builder.add_slow("slow_produce", api_stats.latency)
     for manager in components.client_quotas.managers:
         sensors = manager.most_throttled(manager.sensor_count)
         builder.add("throttle_seconds", sum(sensor.throttled_ms for _, sensor in sensors) / 1000, manager.name)
     for limit in stats.limits:
-        builder.add(
-            "limit_usage", limit.used / limit.maximum if limit.used > 0.8 * limit.maximum > 0 else 0, limit.name
-        )
+        if limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
+            builder.add("limit_usage", limit.used / limit.maximum, limit.name)
     builder.add("scrape_seconds", stats.scrapes.duration_seconds.total)
     builder.add("scrape_seconds.total", stats.scrapes.duration_seconds.count)
-    builder.add_slow("slow_loop", components.loop_monitor.lag, 0.1)
-    builder.add_slow("late_deliveries", stats.deliveries.lateness, 1.0)
+    builder.add_slow("slow_loop", components.loop_monitor.lag)
+    builder.add_slow("late_deliveries", stats.deliveries.lateness)
     if (coordinators := components.get_coordinators()) is not None:
         builder.add("waiting_markers", coordinators.transactions.retrying_marker_count)
 
@@ -87,11 +91,13 @@ def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> No
     for log_dir, space in components.log_dir_monitor.disk_space.items():
         builder.add("free_ratio", space.usable_bytes / max(space.total_bytes, 1), log_dir.path)
     for path, histogram in components.fsync_stats.latency_by_dir.items():
-        builder.add_slow("slow_syncs", histogram, 1.0, path)
+        builder.add_slow("slow_syncs", histogram, path)
     builder.add("writeback_wait_seconds", components.durability.writeback_scheduler.append_pause_seconds)
     cleaner = components.cleaner
     builder.add(
-        "cleaner_behind", cleaner.oldest_waiting_seconds > 3600 or cleaner.stats.max_compaction_delay_ms > 600_000
+        "cleaner_behind",
+        cleaner.oldest_waiting_seconds > MAX_CLEANER_WAIT_S
+        or cleaner.stats.max_compaction_delay_ms > MAX_COMPACTION_DELAY_MS,
     )
 
 
@@ -109,7 +115,7 @@ def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> No
     if (cluster := components.cluster) is None:
         return
     builder.add("live_brokers", len(cluster.membership.current.members))
-    builder.add_slow("slow_commits", cluster.wal.commit_seconds, 0.5)
+    builder.add_slow("slow_commits", cluster.wal.commit_seconds)
     builder.add("wal_full", cluster.wal.capacity.is_full)
     builder.add("checkpoint_age_seconds", cluster.checkpointer.age_s)
     builder.add("opening_partitions", 0 if cluster.host is None else cluster.host.count_by_state().get("opening", 0))

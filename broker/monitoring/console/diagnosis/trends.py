@@ -1,7 +1,7 @@
 """Evaluates the alert rules that depend on rates or on how long a condition has lasted.
 
-The thresholds are those of docker/prometheus/alerts.yml. Each rule holds for a minute less than its alert, because
-the history has only one sample per minute.
+A test compares the thresholds with docker/prometheus/alerts.yml. Each rule holds for at least a minute less than its
+alert, because the history has only one sample per minute.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from odradek.broker.monitoring.console.model import Visibility
 from odradek.broker.monitoring.health_history import HealthSample
 
 MINUTE_MS = 60_000
+MIN_SAFE_FREE_RATIO = 0.5
 DISK_HORIZON_MS = 4 * 60 * MINUTE_MS
 
 
@@ -24,9 +25,8 @@ class Window(NamedTuple):
     name: str
     label: str
 
-    @property
     def value(self) -> float:
-        """The latest value."""
+        """Return the latest value."""
         return self.samples[-1].get(self.name, self.label)
 
     def rate(self, minutes: int = 5, suffix: str = "") -> float:
@@ -54,25 +54,29 @@ class Rule(NamedTuple):
     """RESOURCES means that the label is a topic."""
 
 
-def _is_set(window: Window) -> bool:
-    return window.value > 0
+class Exceeds(NamedTuple):
+    """The condition that a measure of a window is above a threshold."""
+
+    measure: Callable[[Window], float]
+    threshold: float
+
+    def __call__(self, window: Window) -> bool:
+        """Evaluate the condition."""
+        return self.measure(window) > self.threshold
 
 
-def _is_rising(window: Window) -> bool:
-    return window.rate() > 0
-
-
-def _is_p99_slow(window: Window) -> bool:
-    return window.ratio() > 0.01
+_is_set = Exceeds(Window.value, 0)
+_is_rising = Exceeds(Window.rate, 0)
+_is_p99_slow = Exceeds(Window.ratio, 0.01)
 
 
 def _has_shrunk(window: Window) -> bool:
-    return window.value < max(sample.get(window.name) for sample in window.samples)
+    return window.value() < max(sample.get(window.name) for sample in window.samples)
 
 
 def _fills_soon(window: Window) -> bool:
     """Extrapolate the free space by linear regression, like PromQL's predict_linear."""
-    if window.value >= 0.5:
+    if window.value() >= MIN_SAFE_FREE_RATIO:
         return False
     now_ms = window.samples[-1].time_ms
     points = [(s.time_ms - now_ms, free) for s in window.samples if (free := s.get(window.name, window.label))]
@@ -88,7 +92,7 @@ _P, _EVERYTHING = Problem, Visibility.EVERYTHING
 RULES = (
     Rule(_P.DISK_FILLS_SOON, "free_ratio", _fills_soon, 14, "Log directory {label} will be full within 4 hours"),
     Rule(_P.SLOW_DISK, "slow_syncs", _is_p99_slow, 9, "Syncs in log directory {label} take over a second"),
-    Rule(_P.SLOW_DISK, "writeback_wait_seconds", lambda w: w.rate() > 0.1, 9, "Producers keep waiting for the disk"),
+    Rule(_P.SLOW_DISK, "writeback_wait_seconds", Exceeds(Window.rate, 0.1), 9, "Producers keep waiting for the disk"),
     Rule(_P.CLEANER_BEHIND, "cleaner_behind", _is_set, 14, "Compaction is falling behind"),
     Rule(_P.MARKERS_WAITING, "waiting_markers", _is_set, 1, "Transaction markers cannot be written"),
     Rule(
@@ -102,17 +106,17 @@ RULES = (
     Rule(_P.DELIVERY_LATE, "late_deliveries", _is_p99_slow, 9, "Scheduled records are over a second late", _EVERYTHING),
     Rule(_P.REQUESTS_FAIL, "failed_requests", _is_rising, 4, "Requests of the API {label} keep failing"),
     Rule(_P.SERVER_ERRORS, "server_errors", _is_rising, 0, "Clients have received {label} in the last 5 minutes"),
-    Rule(_P.MANY_ERRORS, "errors", lambda w: w.ratio() > 0.2, 5, "Over 20% of {label} requests have errors"),
+    Rule(_P.MANY_ERRORS, "errors", Exceeds(Window.ratio, 0.2), 5, "Over 20% of {label} requests have errors"),
     Rule(_P.SLOW_PRODUCE, "produce_timeouts", _is_rising, 0, "Produce requests have timed out in the last 5 minutes"),
     Rule(_P.SLOW_PRODUCE, "slow_produce", _is_p99_slow, 9, "Over 1% of produce requests take over a second"),
-    Rule(_P.THROTTLING, "throttle_seconds", lambda w: w.rate() > 0.5, 14, "A {label} quota keeps throttling clients"),
+    Rule(_P.THROTTLING, "throttle_seconds", Exceeds(Window.rate, 0.5), 14, "A {label} quota keeps throttling clients"),
     Rule(_P.EVENT_LOOP_LAGS, "slow_loop", _is_p99_slow, 9, "The event loop is often delayed by over 100 ms"),
-    Rule(_P.SLOW_SCRAPES, "scrape_seconds", lambda w: w.ratio() > 2, 9, "Scraping the metrics takes over 2 seconds"),
+    Rule(_P.SLOW_SCRAPES, "scrape_seconds", Exceeds(Window.ratio, 2), 9, "Scraping the metrics takes over 2 seconds"),
     Rule(_P.RESOURCE_LIMIT, "limit_usage", _is_set, 9, "{value:.0%} of the limit {label} is used", _EVERYTHING),
     Rule(
-        _P.LOGINS_FAILING, "failed_logins", lambda w: w.rate() > 0.1, 9, "Logins keep failing on the listener {label}"
+        _P.LOGINS_FAILING, "failed_logins", Exceeds(Window.rate, 0.1), 9, "Logins keep failing on the listener {label}"
     ),
-    Rule(_P.OPERATIONS_DENIED, "denials", lambda w: w.rate() > 0.1, 9, "More than six operations a minute are denied"),
+    Rule(_P.OPERATIONS_DENIED, "denials", Exceeds(Window.rate, 0.1), 9, "More than six operations a minute are denied"),
     Rule(
         _P.JWKS_FAILING,
         "jwks_failures",
@@ -126,7 +130,7 @@ RULES = (
     Rule(
         _P.CHECKPOINTS_STALLED,
         "checkpoint_age_seconds",
-        lambda w: w.value > 300,
+        Exceeds(Window.value, 300),
         0,
         "No checkpoint has completed for over 5 minutes",
     ),

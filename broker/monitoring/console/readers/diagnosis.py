@@ -39,6 +39,8 @@ BACKGROUND_REFRESH_NS = 10_000_000_000
 MAX_STALE_NS = 90_000_000_000
 """A page of a large broker shows findings up to this age, which exceeds the interval of their periodic refresh."""
 MAX_PEER_ISSUES = 2_000
+MAX_MEMORY_USAGE = 0.9
+MAX_DESCRIPTOR_USAGE = 0.8
 UPLOAD_BACKLOG_MS = 30 * 60_000
 BLOCKED_DELIVERY_MS = 30 * 86_400_000
 
@@ -105,10 +107,10 @@ def _check_process() -> list[Finding]:
     """Check the memory and the file descriptors. Blocks while reading /proc."""
     resident_bytes, fd_count = read_process_usage()
     findings = []
-    if resident_bytes > 0.9 * (limit := memory_limit_bytes()):
+    if resident_bytes > MAX_MEMORY_USAGE * (limit := memory_limit_bytes()):
         message = f"The broker uses {format_bytes(resident_bytes)} of its memory limit of {format_bytes(limit)}"
         findings.append(Finding(Problem.LOW_MEMORY, message, Visibility.CLUSTER))
-    if fd_count > 0.8 * (limit := get_fd_limit()):
+    if fd_count > MAX_DESCRIPTOR_USAGE * (limit := get_fd_limit()):
         message = f"The broker uses {fd_count:,} of its {limit:,} file descriptors"
         findings.append(Finding(Problem.FEW_DESCRIPTORS, message, Visibility.CLUSTER))
     return findings
