@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.monitoring.console.actions.forms import (
     INT32_MAX,
@@ -47,7 +48,6 @@ STRATEGIES = {
 }
 MAX_PARTITIONS = 10_000
 """Keeps the hidden field within the size limit of a form."""
-EARLIEST, LATEST = -2, -1
 _STALE_NOTE = "more than in the preview"
 _CONSUMER_REPLICA_ID = -1
 _MAX_LOGGED_OFFSETS = 10
