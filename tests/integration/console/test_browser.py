@@ -52,7 +52,7 @@ def aria_labels(page: Page, selector: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_page_loads_without_errors_or_external_requests(page: Page, console: list[str], url: str, path: str) -> None:
+def test_page_is_self_contained_and_accessible(page: Page, console: list[str], url: str, path: str) -> None:
     requested: set[str] = set()
     page.on("request", lambda request: requested.add(request.url.removeprefix(url)))
     page.goto(url + path)
@@ -60,6 +60,8 @@ def test_page_loads_without_errors_or_external_requests(page: Page, console: lis
     assert requested == {path, "/style.css", "/live.js", "/icon.svg"}
     assert page.evaluate("document.styleSheets[0].cssRules.length") > 20
     assert page.locator("h1").count() == 1
+    check_keyboard_navigation_and_visible_focus(page)
+    check_text_contrast_in_light_and_dark_mode(page)
 
 
 def test_topic_values_match_admin_api(page: Page, url: str, populated_broker: BrokerProcess) -> None:
@@ -116,9 +118,7 @@ def test_malicious_group_name_is_escaped(page: Page, console: list[str], url: st
     expect(page.locator("h1")).to_have_text(HOSTILE_GROUP)
 
 
-@pytest.mark.parametrize("path", PAGES)
-def test_keyboard_navigation_and_visible_focus(page: Page, url: str, path: str) -> None:
-    page.goto(url + path)
+def check_keyboard_navigation_and_visible_focus(page: Page) -> None:
     page.evaluate("document.getElementById('pause').click(); document.activeElement.blur()")
     reachable = page.evaluate(FOCUSABLE)
     reached = []
@@ -139,21 +139,19 @@ def test_skip_link_focuses_main_content(page: Page, url: str) -> None:
     expect(page.locator("#main")).to_be_focused()
 
 
-@pytest.mark.parametrize("path", PAGES)
 @pytest.mark.parametrize("page", [{"viewport": PHONE, "is_mobile": True}], ids=["phone"], indirect=True)
-def test_only_tables_scroll_horizontally_on_mobile(page: Page, url: str, path: str) -> None:
-    page.goto(url + path)
-    assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
-    assert page.evaluate(OVERFLOWING) == []
-    assert page.evaluate("parseFloat(getComputedStyle(document.body).fontSize)") >= 15
+def test_only_tables_scroll_horizontally_on_mobile(page: Page, url: str) -> None:
+    for path in PAGES:
+        page.goto(url + path)
+        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"], path
+        assert page.evaluate(OVERFLOWING) == [], path
+        assert page.evaluate("parseFloat(getComputedStyle(document.body).fontSize)") >= 15, path
 
 
-@pytest.mark.parametrize("path", PAGES)
-def test_text_contrast_in_light_and_dark_mode(page: Page, url: str, path: str) -> None:
+def check_text_contrast_in_light_and_dark_mode(page: Page) -> None:
     page_backgrounds = set()
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
-        page.goto(url + path)
         texts = page.evaluate(TEXT_COLORS)
         assert len(texts) > 10
         for content, foreground, background in texts:

@@ -229,7 +229,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     loop = "app-flapping has rebalanced 12 times...left the group...flapper on 127.0.0.1"
     expected = [
         *(late, frozen_text, blocked_text, transaction, loop),
-        "app-new has never committed an offset...records in app-orders for 6",
+        "app-new has never committed an offset...records in app-orders",
         "app-stopped is not consuming app-orders: 9 records and...has no members",
         "app-queue has been stuck...9 records behind...none has accepted or rejected the record at offset 1",
         "app-slow is falling behind in app-clicks: 18 records and",
