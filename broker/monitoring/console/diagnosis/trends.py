@@ -7,6 +7,7 @@ alert, because the history has only one sample per minute.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from odradek.broker.monitoring.console.diagnosis.problems import Finding, Problem
@@ -54,7 +55,8 @@ class Rule(NamedTuple):
     """RESOURCES means that the label is a topic."""
 
 
-class Exceeds(NamedTuple):
+@dataclass(frozen=True)
+class Exceeds:
     """The condition that a measure of a window is above a threshold."""
 
     measure: Callable[[Window], float]
