@@ -209,3 +209,10 @@ def test_stale_forms_change_nothing(unsecured_node: Deployment, page: Page) -> N
         assert commit(0)
         submit(page, "Apply")
         expect(page.get_by_role("alert")).to_contain_text("more records")
+
+
+def test_double_click_submits_once(unsecured_node: Deployment, page: Page) -> None:
+    page.goto(f"{unsecured_node.url}/new-topic")
+    submit_twice = """form => [1, 2].map(
+        () => form.dispatchEvent(new Event("submit", {bubbles: true, cancelable: true})))"""
+    assert page.locator("form[method=post]").evaluate(submit_twice) == [True, False]

@@ -2,9 +2,22 @@
 // Without JavaScript the page is a complete snapshot as of the time in its footer.
 // If an element has data-refresh-url, only it is refreshed: from that URL after data-refresh-ms, until the URL is empty.
 "use strict";
+// A double click must not send a form twice, which would produce two records.
+(() => {
+  const RESUBMIT_DELAY_MS = 5000;
+  let submittedMs = -Infinity;
+  addEventListener("pageshow", () => (submittedMs = -Infinity));
+  addEventListener("submit", (event) => {
+    if (event.target.method !== "post") return;
+    if (event.timeStamp - submittedMs < RESUBMIT_DELAY_MS) event.preventDefault();
+    else submittedMs = event.timeStamp;
+  });
+})();
+
 (() => {
   const REFRESH_INTERVAL_MS = 5000;
   const pauseButton = document.getElementById("pause");
+  if (!pauseButton) return; // the page does not refresh
   const region = document.querySelector("[data-refresh-url]");
   let timer = 0;
   let isRefreshing = false;
