@@ -134,10 +134,10 @@ def test_permissions_and_scheduled_records(deployment: Deployment, user_page: Pa
 
 
 def test_long_search_continues_by_itself(browser: Browser, unsecured_node: Deployment) -> None:
-    topic, filler = "records-long", batches.from_values(bytes(60 << 20), codec=batches.ZSTD)
+    topic, filler = "records-long", batches.from_values(bytes(14 << 20), codec=batches.ZSTD)
     with unsecured_node.connect() as client:
         client.create_topic(topic)
-        for batch in (batches.build([Record(b"found", b"needle")]), *[filler] * 5):  # more than one request reads
+        for batch in (batches.build([Record(b"found", b"needle")]), *[filler] * 20):  # more than one request reads
             client.append(topic, batch)
     url = f"{unsecured_node.url}/topics/{topic}/records?key=needle"
     with browser.new_context(java_script_enabled=False) as context:
@@ -148,7 +148,7 @@ def test_long_search_continues_by_itself(browser: Browser, unsecured_node: Deplo
         page = context.new_page()
         page.goto(url)
         expect(page.locator(".record-value")).to_have_text(["found"])
-        expect(page.locator("#scan-status")).to_contain_text("all 6 offsets")
+        expect(page.locator("#scan-status")).to_contain_text("all 21 offsets")
 
 
 def test_remote_record_is_downloaded(tmp_path: Path, broker: BrokerProcess) -> None:

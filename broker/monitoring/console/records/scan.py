@@ -54,6 +54,8 @@ PREFETCH_PARTITIONS = 32
 """A list without a filter needs little from each partition, so its first fetches are combined."""
 FIND_CHUNK_BYTES = 64 << 10
 MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES = 16 << 10, 128 << 10
+MAX_DECOMPRESSED_BYTES = 15 << 20
+"""As large as a stored batch may be. It also bounds a download, which is copied on the event loop."""
 MAX_EMPTY_FETCHES = 3
 EMPTY_FETCH_BACKOFF_S = 0.02
 _BEFORE_ALL_TIMES = -(2**65)
@@ -413,7 +415,7 @@ class RecordScanner:
             with suppress(InlineLimitExceeded):
                 data = decompress(codec, payload, max_size=MAX_INLINE_OUTPUT_BYTES, inline=True)
         if data is None:
-            data = await self._run_in_executor(lambda: decompress(codec, payload))
+            data = await self._run_in_executor(lambda: decompress(codec, payload, max_size=MAX_DECOMPRESSED_BYTES))
         self._bytes_read += len(data)
         return data
 

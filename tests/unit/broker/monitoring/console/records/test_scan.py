@@ -160,7 +160,7 @@ async def test_text_is_found_across_the_chunks_of_a_batch() -> None:
         single(1, crc=1),
         single(1, count=2),
         single(1, codec=batches.GZIP, section=b"not gzip"),
-        single(1, codec=batches.ZSTD, section=batches.compress(batches.ZSTD, bytes(65 << 20))),
+        single(1, codec=batches.ZSTD, section=batches.compress(batches.ZSTD, bytes(16 << 20))),
     ],
     ids=["crc", "count", "codec", "bomb"],
 )
@@ -177,7 +177,7 @@ async def test_slow_batch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_millions_of_headers_are_not_decoded() -> None:
-    rows = await FakeTopic([build_bomb("headers", batches.ZSTD, 40 << 20)]).read(text="last")
+    rows = await FakeTopic([build_bomb("headers", batches.ZSTD, 14 << 20)]).read(text="last")
     assert [row.offset for row in rows] == [2, 0]
 
 
