@@ -29,7 +29,7 @@ GcGuard = Callable[[], AbstractContextManager[None]]
 
 
 def load_modules(*names: str) -> list[ModuleType]:
-    """Import modules with relaxed GC thresholds, then disable GC until `freeze_startup_objects`.
+    """Import modules with relaxed GC thresholds, freeze them, then disable GC until `freeze_startup_objects`.
 
     Args:
         *names: Absolute module names.
@@ -40,6 +40,8 @@ def load_modules(*names: str) -> list[ModuleType]:
     previous_thresholds = gc.get_threshold()
     gc.set_threshold(*IMPORT_GC_THRESHOLDS)
     modules = [import_module(name) for name in names]
+    gc.collect(0)
+    gc.freeze()  # scanning the modules again in `freeze_startup_objects` would add 25 ms to startup
     gc.disable()
     gc.set_threshold(*previous_thresholds)
     return modules
