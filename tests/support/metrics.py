@@ -135,6 +135,7 @@ class MetricsHarness:
         lag = LagMonitor(host.manager, host.executors, host.clock)
         lag.latest = _lag_snapshot()
         components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
+        components.audit.console_actions["create_topic", True] = 1
         self.sources = (*broker_sources(components, lag), *cluster_sources(fake_cluster_monitor(), 0))
         self.registry = build_registry(self.sources, lambda: self.config)
 
