@@ -115,7 +115,7 @@ class Traffic:
             producer.send(SCHEDULED_TOPIC, b"due", timestamp_ms=int(time.time() * 1000) + DELAY_MS)
             if number % 10 == 0:
                 txn_producer.begin_transaction()
-                txn_producer.send(TRANSACTIONAL_TOPIC, b"paid")
+                txn_producer.send(TRANSACTIONAL_TOPIC, bytes(150_000))  # fills writeback windows even on a slow machine
                 txn_producer.commit_transaction()
             consumer.poll(timeout_ms=10)
             idle_consumer.poll(timeout_ms=0)
