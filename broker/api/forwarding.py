@@ -160,7 +160,8 @@ class RequestForwarder:
         api_key = bytes(request.request_data[:2])
         if not principal or not (api_key == CONSOLE_READ_PREFIX or int.from_bytes(api_key) in FORWARDED_APIS):
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
-        if context.authorizer is None:  # brokers cannot be told from clients, which must not use another user's quota
+        # Without an authorizer, any client can send an Envelope and could charge another user's quota.
+        if context.authorizer is None:
             principal, host = context.principal, context.client_host
         frame = bytes(request.request_data)
         await asyncio.sleep(0)  # a timeout needs a task, which the dispatcher creates when a handler first suspends
