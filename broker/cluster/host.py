@@ -36,8 +36,8 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import collect, sliced
-from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import MAX_SEQUENCE, BatchHeader
+from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
@@ -499,30 +499,26 @@ class PartitionHost:
         self, slots: list[_Slot], stored: Mapping[TopicIdPartition, StoredPartition], replays: list[Replay]
     ) -> None:
         """Create logs at their checkpoints. Add those that have source WALs to `replays`, and finish the others."""
-        image, dir_failures = self._context.image(), list[StorageFailure]()
+        image = self._context.image()
         configs = {name: self._partitions.get_log_config(name, image) for name in {slot.tp.topic for slot in slots}}
-
-        def create(slot: _Slot, config: LogConfig) -> PartitionLog | StorageError:
-            try:
-                return self._logs.create(
-                    slot.tp,
-                    slot.id.topic_id,
-                    config,
-                    on_failure=lambda log_dir, failure: dir_failures.append(failure),
-                    initialize=partial(restore_log, stored=stored[slot.id]),
-                )
-            except StorageError as failure:
-                return failure
-
-        results = await self._context.executors.run_io(
-            EXECUTOR, lambda: [create(slot, configs[slot.tp.topic]) for slot in slots]
-        )
-        for failure in dir_failures:
+        new_logs = [
+            NewLog(
+                slot.tp,
+                slot.id.topic_id,
+                configs[slot.tp.topic],
+                initialize=partial(restore_log, stored=stored[slot.id]),
+            )
+            for slot in slots
+        ]
+        result = await self._context.executors.run_io(EXECUTOR, self._logs.plan_creation(new_logs).run)
+        errors = self._logs.finish_creation(result)
+        for failure in result.dir_failures.values():
             self._partitions.handle_storage_failure(failure)
-        async for slot, log in sliced(zip(slots, results, strict=True)):
-            if isinstance(log, StorageError):
-                self._take_offline(slot, log)
+        async for slot in sliced(slots):
+            if slot.tp in errors:
+                self._take_offline(slot, errors[slot.tp])
                 continue
+            log, _ = result.logs[slot.tp]
             sources = [writer for writer in stored[slot.id].source_writers if writer != self._context.writer.id]
             on_done = partial(self._on_replayed, slot, log, stored[slot.id], has_other_sources=bool(sources))
             if sources:

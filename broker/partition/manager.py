@@ -23,10 +23,12 @@ from odradek.broker.partition.durability import PartitionIo
 from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline, UnknownPartition
 from odradek.broker.partition.partition import DeliveryService, Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import collect
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import InconsistentTopicId, StorageError, StorageFailure
@@ -352,38 +354,31 @@ class PartitionManager:
                 del self._hosted[tp]
                 partition.close(PartitionOffline(f"The log directory of partition {tp} has failed."))
 
-    def plan_log_creation(
-        self, delta: MetadataDelta, image: MetadataImage
-    ) -> Callable[[], list[StorageFailure]] | None:
-        """Return a function that creates a delta's new logs, to run in an executor before the delta is published.
-
-        `on_metadata_update` retries any log that could not be created and reports the error.
+    async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage, run_io: RunInExecutor) -> None:
+        """Create the logs of new partitions in an executor, so that publishing the image does not wait for a disk.
 
         Args:
-            delta: The changes that are about to be published.
+            delta: Changes that are committed and are published next.
             image: The resulting image.
-
-        Returns:
-            A blocking callable that creates the logs and returns failures for `handle_storage_failure`, or None if
-            there are no new logs.
+            run_io: Runs the disk I/O.
         """
         missing = [
             entry
             for entry in delta.created_partitions
             if self._node_id in entry.image.replicas and entry.topic_partition not in self._logs.logs
         ]
-        return self._plan_creation(missing, image)
+        await self._create_logs(missing, image, run_io)
 
-    def plan_postponed_creation(self, image: MetadataImage) -> Callable[[], list[StorageFailure]] | None:
-        """Like `plan_log_creation`, for logs that found no available disk. Call `host_postponed` afterwards.
+    async def create_postponed_logs(self, image: MetadataImage, run_io: RunInExecutor) -> None:
+        """Create or recover the logs that found no available disk, and bring their partitions online.
 
         Args:
             image: The current image. No other image may be published in the meantime.
-
-        Returns:
-            The blocking callable, or None if there are no such logs.
+            run_io: Runs the disk I/O.
         """
-        return self._plan_creation([entry for tp, entry in self._postponed.items() if tp in self._offline], image)
+        await self._create_logs([entry for tp, entry in self._postponed.items() if tp in self._offline], image, run_io)
+        for tp in [tp for tp in self._postponed if tp in self._logs.logs]:
+            self._create_or_update_partition(self._postponed.pop(tp), image, {}, is_new=True)
 
     def is_postponed(self, tp: TopicPartition) -> bool:
         """Return whether a partition waits for its log to be created or recovered.
@@ -393,41 +388,31 @@ class PartitionManager:
         """
         return tp in self._postponed
 
-    def host_postponed(self, image: MetadataImage) -> None:
-        """Bring the partitions online whose postponed logs have been created.
-
-        Args:
-            image: The current image.
-        """
-        for tp in [tp for tp in self._postponed if tp in self._logs.logs]:
-            self._create_or_update_partition(self._postponed.pop(tp), image, {}, is_new=True)
-
-    def _plan_creation(
-        self, missing: list[PartitionDelta], image: MetadataImage
-    ) -> Callable[[], list[StorageFailure]] | None:
-        if not missing:
-            return None
+    async def _create_logs(self, missing: list[PartitionDelta], image: MetadataImage, run_io: RunInExecutor) -> None:
         configs = {name: self.get_log_config(name, image) for name in {entry.topic.name for entry in missing}}
+        entries = {entry.topic_partition: entry for entry in missing}
+        new_logs: list[NewLog] = []
+        for tp, entry in entries.items():
+            if self._logs.has_offline_log(tp):
+                await self._retry_recovery(tp, run_io)
+            else:
+                directory_id = self._assigned_directory_id(entry.image)
+                new_logs.append(NewLog(tp, entry.topic.topic_id, configs[tp.topic], directory_id))
+        if not new_logs:
+            return
+        result = await run_io(self._logs.plan_creation(new_logs).run)
+        for tp, error in self._logs.finish_creation(result).items():
+            if isinstance(error, StorageFailure) and error.is_transient:
+                self._postponed[tp] = entries[tp]
+        for failure in result.dir_failures.values():
+            self.handle_storage_failure(failure)
 
-        def create() -> list[StorageFailure]:
-            failures: list[StorageFailure] = []
-            for entry in missing:
-                try:
-                    if self._logs.retry_recovery(entry.topic_partition, failures.append):
-                        continue
-                    self._logs.create(
-                        entry.topic_partition,
-                        entry.topic.topic_id,
-                        configs[entry.topic.name],
-                        directory_id=self._assigned_directory_id(entry.image),
-                        on_failure=lambda log_dir, failure: failures.append(failure),
-                    )
-                except StorageError as error:
-                    if isinstance(error, StorageFailure) and error.is_transient:
-                        self._postponed[entry.topic_partition] = entry
-            return failures
-
-        return create
+    async def _retry_recovery(self, tp: TopicPartition, run_io: RunInExecutor) -> None:
+        for recovery in self._logs.plan_recovery(tp):
+            loaded = await run_io(recovery.run)
+            self._logs.finish_recovery(recovery, loaded)
+            if isinstance(loaded.failure, StorageFailure):
+                self.handle_storage_failure(loaded.failure)
 
     def _assigned_directory_id(self, partition_image: PartitionImage) -> bytes:
         """Return the directory id that the metadata assigns to this broker's replica."""
@@ -565,7 +550,7 @@ class PartitionManager:
             return True
         if partition_image.leader != NO_LEADER or tp in self._logs.logs:
             return False
-        if any(tp in log_dir.offline_logs for log_dir in self._logs.dirs):
+        if self._logs.has_offline_log(tp):
             return False  # opening it reports the damage
         self._leaderless_epochs[tp] = partition_image.leader_epoch
         return True
@@ -649,7 +634,7 @@ class PartitionManager:
                 partition.close(UnknownPartition(f"Topic {tp.topic} was deleted."))
             try:
                 has_log = partition is not None or tp in self._logs.logs
-                if has_log or any(tp in log_dir.offline_logs for log_dir in self._logs.dirs):
+                if has_log or self._logs.has_offline_log(tp):
                     self._logs.delete(tp, delay_ms=delay_ms)
                 else:
                     self._logs.drop_future_log(tp, delay_ms=delay_ms)  # the current log is in an offline directory

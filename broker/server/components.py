@@ -244,20 +244,14 @@ class StorageComponents:
     async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Create the logs of new partitions, and apply a large change to the partitions, before it is published."""
         async with self._creation_lock:
-            await self._create_logs(self.partitions.plan_log_creation(delta, image))
+            await self.partitions.create_new_logs(delta, image, self.run_metadata_io)
             if _is_large_update(delta, len(self.partitions)):
                 await collect(self.partitions.update_in_steps(delta, image))
 
     async def create_postponed_logs(self) -> None:
         """Create the logs for which no disk was available."""
         async with self._creation_lock:
-            await self._create_logs(self.partitions.plan_postponed_creation(self._runtime.image()))
-            self.partitions.host_postponed(self._runtime.image())
-
-    async def _create_logs(self, create: Callable[[], list[StorageFailure]] | None) -> None:
-        if create is not None:
-            for failure in await self.run_metadata_io(create):
-                self.partitions.handle_storage_failure(failure)
+            await self.partitions.create_postponed_logs(self._runtime.image(), self.run_metadata_io)
 
 
 def _is_large_update(delta: MetadataDelta, hosted_count: int) -> bool:

@@ -4,7 +4,9 @@ Startup requires distinct, unlocked directories with matching cluster and node I
 directories go offline, and at least one must remain. Unrecognized files and directories are never modified.
 
 LogManager is a facade over `registry` (log locations and checkpoints), `loader` (opening and closing), `placement`
-(directory selection), `future_logs` (log directory moves), `renames` (deletion) and `reconciliation` (startup checks).
+(directory selection), `creation`, `future_logs` (log directory moves), `renames` (deletion) and `reconciliation`
+(startup checks).
+
 Unless stated otherwise, methods that modify the logs must be called on one thread, which in the broker is the event
 loop thread. See Kafka's LogManager, KIP-112 and KIP-858.
 """
@@ -13,13 +15,15 @@ from __future__ import annotations
 
 import logging
 import os.path
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.checkpoints.metadata_files import holds_log, read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import holds_log
+from odradek.storage.dirs.creation import CreationResult, LogCreation, NewLog, PostponedRecovery
 from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
 from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
 from odradek.storage.dirs.loader import (
@@ -47,12 +51,11 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import (
     CorruptCheckpoint,
     CorruptRecord,
-    InconsistentTopicId,
     NoSpaceForRecovery,
     StorageError,
     StorageFailure,
 )
-from odradek.storage.log.deletion_queue import remove_log_files, unlink_files
+from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS
@@ -62,8 +65,6 @@ from odradek.storage.stats import LoadProgress, StorageStats
 from odradek.storage.types import TopicPartition
 
 LogConfigProvider = Callable[[TopicPartition], LogConfig]
-DirFailureCallback = Callable[[LogDir, StorageFailure], object]
-"""Called with a directory that failed an operation and must be taken offline."""
 
 logger = logging.getLogger(__name__)
 
@@ -326,43 +327,33 @@ class LogManager:
         """
         return any((log := log_dir.offline_logs.get(tp)) and log.needed_bytes is not None for log_dir in self.dirs)
 
-    def retry_recovery(self, tp: TopicPartition, on_failure: Callable[[StorageFailure], None]) -> bool:
-        """Load a log that lacked disk space at startup, if there is space now. Blocking; may run in any thread.
+    def has_offline_log(self, tp: TopicPartition) -> bool:
+        """Return whether a partition has a log on disk that is damaged or waits for disk space."""
+        return any(tp in log_dir.offline_logs for log_dir in self.dirs)
+
+    def plan_recovery(self, tp: TopicPartition) -> list[PostponedRecovery]:
+        """Plan another attempt to load a partition's log from each directory in which it waits for disk space."""
+        return [
+            PostponedRecovery(loader, tp, log.path, log.needed_bytes)
+            for loader in self.loaders
+            if (log := loader.log_dir.offline_logs.get(tp)) is not None and log.needed_bytes is not None
+        ]
+
+    def finish_recovery(self, recovery: PostponedRecovery, loaded: LogToLoad) -> None:
+        """Register a recovered log, or record why it stays offline.
 
         Args:
-            tp: A partition without a loaded log.
-            on_failure: Receives an I/O error.
-
-        Returns:
-            Whether the partition has a log on disk, so that none may be created.
+            recovery: A result of `plan_recovery`.
+            loaded: The result of its `run`. The caller must handle `loaded.failure`.
         """
-        loaders = [loader for loader in self.loaders if tp in loader.log_dir.offline_logs]
-        for loader in loaders:
-            try:
-                log = loader.log_dir.disk.run_unless_stalled(
-                    partial(self._load_again, tp, loader), lambda log: None, is_long=True
-                )
-            except StorageFailure as failure:
-                on_failure(failure)
-                continue
-            if log is not None:
-                self._register_current_log(tp, log, loader)
-                del loader.log_dir.offline_logs[tp]
-        return bool(loaders)
-
-    def _load_again(self, tp: TopicPartition, loader: LogDirLoader) -> PartitionLog | None:
-        log_dir, offline = loader.log_dir, loader.log_dir.offline_logs[tp]
-        if offline.needed_bytes is None or not log_dir.is_online or log_dir.disk.is_full:
-            return None
-        if log_dir.disk_space().usable_bytes < offline.needed_bytes:
-            return None
-        log_to_load = LogToLoad(offline.path, tp, is_future=False)
-        loader.load(log_to_load, LoadProgress())
-        if log_to_load.failure is not None:
-            raise log_to_load.failure
-        if log_to_load.log is None:
-            self._register_offline_log(log_to_load, loader)
-        return log_to_load.log
+        log_dir = recovery.loader.log_dir
+        if loaded.corruption is not None:
+            self._register_offline_log(loaded, recovery.loader)
+        elif loaded.log is not None and not log_dir.is_online:
+            loaded.log.close_without_flush()
+        elif loaded.log is not None:
+            self._register_current_log(loaded.tp, loaded.log, recovery.loader)
+            del log_dir.offline_logs[loaded.tp]
 
     def _resume_deletions(self, log_dir: LogDir, paths: Sequence[str]) -> None:
         """Schedule deletions interrupted by the last shutdown, unless a directory is offline.
@@ -507,7 +498,7 @@ class LogManager:
     def _ensure_not_lost(self, tp: TopicPartition, topic_id: bytes | None, loader: LogDirLoader) -> None:
         if not loader.log_dir.is_online or not loader.missing_logs.includes(tp, topic_id):
             return
-        if tp in self.future_logs or any(tp in log_dir.offline_logs for log_dir in self.dirs):
+        if tp in self.future_logs or self.has_offline_log(tp):
             return
         for other in self.loaders:
             other.missing_logs.remove(tp)
@@ -518,25 +509,15 @@ class LogManager:
         raise StorageFailure(str(missing.corruption))
 
     def create(
-        self,
-        tp: TopicPartition,
-        topic_id: bytes | None,
-        config: LogConfig,
-        *,
-        directory_id: bytes = ZERO_UUID,
-        on_failure: DirFailureCallback | None = None,
-        initialize: Callable[[PartitionLog], object] | None = None,
+        self, tp: TopicPartition, topic_id: bytes | None, config: LogConfig, *, directory_id: bytes = ZERO_UUID
     ) -> PartitionLog:
-        """Create a partition's log and clear its preferred directory. Blocking; may run in any thread.
+        """Create a partition's log in the calling thread. A directory that fails is taken offline.
 
         Args:
             tp: The partition, which must not have a log yet.
             topic_id: The topic ID, or None if unknown.
             config: The log config.
             directory_id: The directory assigned by the metadata, or the zero UUID if there is none.
-            on_failure: Called for each directory that fails. The default takes it offline, which is only safe on the
-                event loop thread.
-            initialize: Called with the new log before other threads can see it. Its errors are propagated.
 
         Returns:
             The new log.
@@ -545,91 +526,46 @@ class LogManager:
             StorageFailure: The log could not be created in any eligible directory.
             InconsistentTopicId: The partition directory belongs to another topic.
         """
-        assert tp not in self.logs, tp
-        on_failure = on_failure or self.handle_log_dir_failure
-        cause: BaseException | None = None
-        for log_dir in self._dir_selector.candidates(tp, directory_id):
-            try:
-                log: PartitionLog = log_dir.disk.run_unless_stalled(
-                    partial(self._create_in, log_dir, tp, topic_id, config, initialize), self._discard_new_log
-                )
-            except StorageFailure as failure:
-                if failure.path is None:  # a name collision, which is not a fault of the directory
-                    raise
-                if failure.is_transient:
-                    cause = failure.os_error
-                else:
-                    on_failure(log_dir, failure)
-                continue
-            self._registry.add(tp, log, log_dir)
-            self._dir_selector.preferred_dirs.pop(tp, None)
-            return log
-        raise StorageFailure(f"no log directory available for {tp}") from cause
+        result = self.plan_creation([NewLog(tp, topic_id, config, directory_id)]).run()
+        for log_dir, failure in result.dir_failures.items():
+            self.handle_log_dir_failure(log_dir, failure)
+        if errors := self.finish_creation(result):
+            raise errors[tp]
+        return self.logs[tp]
 
-    def _create_in(
-        self,
-        log_dir: LogDir,
-        tp: TopicPartition,
-        topic_id: bytes | None,
-        config: LogConfig,
-        initialize: Callable[[PartitionLog], object] | None,
-    ) -> PartitionLog:
-        path = os.path.join(log_dir.path, partition_dir_name(tp))
-        is_new_path = not self._fs.exists(path)
-        if not is_new_path:
-            self._check_topic_id(path, topic_id)
-            self._check_exact_name(path)
-        try:
-            log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
-            if log_dir.has_checkpointed_offset(tp):  # after a crash, a deleted log's offsets would apply to this one
-                log_dir.retain_checkpoint_entries(lambda other: other in self.logs or other in self.future_logs)
-            log = self._log_factory.create(path, tp, config, topic_id)
-        except StorageFailure:
-            if is_new_path:
-                self._undo_creation(path)
-            raise
-        if initialize is not None:
-            try:
-                initialize(log)
-            except StorageError:
+    def plan_creation(self, new_logs: Sequence[NewLog]) -> LogCreation:
+        """Plan the creation of logs. Run the plan in any thread, and pass its result to `finish_creation`.
+
+        Args:
+            new_logs: Their partitions must not get a log in any other way until then.
+        """
+        assert not any(new_log.tp in self.logs for new_log in new_logs)
+        return LogCreation(
+            self._fs,
+            self._log_factory,
+            [(new_log, self._dir_selector.eligible_dirs(new_log.tp, new_log.directory_id)) for new_log in new_logs],
+            log_counts=self._registry.log_counts() if len(self.dirs) > 1 else Counter(),
+            has_log=lambda tp: tp in self.future_logs or tp in self.logs,
+        )
+
+    def finish_creation(self, result: CreationResult) -> dict[TopicPartition, StorageError]:
+        """Register the created logs and clear their preferred directories.
+
+        Args:
+            result: The result of `LogCreation.run`.
+
+        Returns:
+            The error of each partition that has no log, including those whose directory has failed in the meantime.
+        """
+        errors = dict(result.errors)
+        for tp, (log, log_dir) in result.logs.items():
+            if log_dir.is_online:
+                self._registry.add(tp, log, log_dir)
+                self._dir_selector.preferred_dirs.pop(tp, None)
+            else:
                 log.close_without_flush()
-                self._undo_creation(path)
-                raise
-        return log
-
-    def _discard_new_log(self, log: PartitionLog) -> None:
-        """Remove a log that a stalled disk created too late. A new log has no open files."""
-        if not log.log_end_offset or log.config.is_cache:
-            self._undo_creation(log.path)
-
-    def _check_topic_id(self, path: str, topic_id: bytes | None) -> None:
-        """Raise InconsistentTopicId if `path` holds another topic's log, before recovery can modify that log.
-
-        On a case-insensitive file system, the default on macOS, `Orders-0` may resolve to the open log `orders-0`.
-        """
-        with suppress(OSError, CorruptCheckpoint):  # reported when the log is loaded
-            stored_id = read_partition_metadata(self._fs, path)
-            if topic_id is not None and stored_id is not None and stored_id != topic_id:
-                raise InconsistentTopicId(path, topic_id, stored_id)
-
-    def _check_exact_name(self, path: str) -> None:
-        """Raise StorageFailure if `path` resolves to a directory whose name differs in case.
-
-        `_check_topic_id` misses this collision if the directory has no `partition.metadata`.
-        """
-        parent, name = os.path.split(path)
-        try:
-            entries = self._fs.list_dir(parent)
-        except OSError as error:
-            raise StorageFailure(f"cannot list {parent}: {error}", parent) from error
-        if all(entry.name != name for entry in entries):
-            raise StorageFailure(f"{path} collides with a directory whose name differs only in case")
-
-    def _undo_creation(self, path: str) -> None:
-        """Remove a partially created log, ignoring errors."""
-        with suppress(OSError):
-            if self._fs.exists(path):
-                remove_log_files(self._fs, path)
+                errors[tp] = StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)
+        return errors
 
     def log_sizes(self) -> Iterator[tuple[str, int]]:
         """Yield (log directory, size in bytes) for each current and future log; tolerates concurrent changes."""

@@ -15,7 +15,7 @@ EVICTION_BATCH_SIZE = MAX_PREFERRED_DIRS // 10
 
 
 class LogDirSelector:
-    """Ranks the log directories for a new log."""
+    """Selects the log directories that may hold a new log."""
 
     __slots__ = ("_registry", "cordoned_paths", "preferred_dirs")
 
@@ -29,18 +29,16 @@ class LogDirSelector:
         """Set the directory for a log that does not exist yet, evicting the oldest entries at the limit."""
         self.preferred_dirs.pop(tp, None)
         if len(self.preferred_dirs) >= MAX_PREFERRED_DIRS:
-            # Iterate over a copy, because other threads remove entries.
             for oldest in tuple(self.preferred_dirs)[:EVICTION_BATCH_SIZE]:
                 self.preferred_dirs.pop(oldest, None)
         self.preferred_dirs[tp] = path
 
-    def candidates(self, tp: TopicPartition, directory_id: bytes = ZERO_UUID) -> list[LogDir]:
-        """Return the directories to try for a new log, in order. Thread-safe.
+    def eligible_dirs(self, tp: TopicPartition, directory_id: bytes = ZERO_UUID) -> list[LogDir]:
+        """Return the directories that may hold a new log, in the order of `log.dirs`.
 
-        1. If AlterReplicaLogDirs has set a preferred directory for the partition, only that directory is tried.
-        2. Otherwise, if `directory_id` (assigned by the metadata) is a known directory, only that directory is tried.
-        3. Otherwise the online, uncordoned directories are sorted by their number of current and future logs. Ties keep
-           the order of `log.dirs`. Full directories come last.
+        1. If AlterReplicaLogDirs has set a preferred directory for the partition, only that directory is used.
+        2. Otherwise, if `directory_id` (assigned by the metadata) is a known directory, only that directory is used.
+        3. Otherwise all online, uncordoned directories are eligible.
 
         In the first two cases, the directory is used even if it has been cordoned since it was chosen.
         """
@@ -51,17 +49,10 @@ class LogDirSelector:
             assigned = [log_dir for log_dir in self._registry.dirs if log_dir.directory_id == directory_id]
             if assigned:
                 return [log_dir for log_dir in assigned if log_dir.is_online]
-        return self._sort_by_log_count()
-
-    def _sort_by_log_count(self) -> list[LogDir]:
         online = list(self._registry.online_dirs())
-        if len(online) == 1:
-            return online
         # If all directories are cordoned, use the first one. The controller assigns no new replicas to such a broker,
         # but it may have assigned this replica just before the last directory was cordoned.
-        eligible_dirs = [log_dir for log_dir in online if log_dir.path not in self.cordoned_paths] or online[:1]
-        counts = self._registry.log_counts()
-        return sorted(eligible_dirs, key=lambda log_dir: (log_dir.disk.is_full, counts[log_dir.path]))
+        return [log_dir for log_dir in online if log_dir.path not in self.cordoned_paths] or online[:1]
 
     def ensure_safe_to_recreate(self, tp: TopicPartition, directory_id: bytes) -> None:
         """Raise StorageFailure if an existing partition's data may be in an unavailable location (KIP-858).

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -347,13 +347,13 @@ async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(h
     topic = harness.host.current_image.topics_by_name["t"]
     many = TopicImage("many", topic_id_for("many"), (topic.partitions[0],) * 8)
     delta = MetadataDelta(created_topics=(many,), created_partitions=tuple(iter_partition_deltas(many)))
-    create = harness.host.manager.plan_log_creation(delta, harness.host.current_image)
-    assert create is not None
-    failures = create()
-    assert failures
-    assert harness.host.logs.dirs[1].is_online, "only the event loop may take it offline"
-    for failure in failures:
-        harness.host.manager.handle_storage_failure(failure)
+
+    async def run_io(call: Callable[[], Any]) -> Any:
+        result = call()
+        assert harness.host.logs.dirs[1].is_online, "only the event loop may take it offline"
+        return result
+
+    await harness.host.manager.create_new_logs(delta, harness.host.current_image, run_io)
     assert harness.host.failed_dirs == [str(harness.bad_dir)]
     harness.host.manager.on_metadata_update(delta, harness.host.current_image)
     assert all(

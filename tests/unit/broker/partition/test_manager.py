@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -325,34 +328,39 @@ def new_topic(name: str, partitions: int) -> tuple[MetadataDelta, MetadataImage]
     return MetadataDelta(created_topics=(topic,), created_partitions=tuple(iter_partition_deltas(topic))), image
 
 
-def test_many_logs_can_be_created_in_a_thread_before_they_are_published(hosted: PartitionHost) -> None:
-    delta, image = new_topic("many", 5)
-    create = hosted.manager.plan_log_creation(delta, image)
-    assert create is not None
-    create()
+@pytest.mark.parametrize("count", [1, 5])
+async def test_logs_are_created_in_an_executor_and_registered_on_the_event_loop(
+    hosted: PartitionHost, count: int
+) -> None:
+    async def run_io(call: Callable[[], Any]) -> Any:
+        result = await asyncio.to_thread(call)
+        assert len(list(Path(hosted.logs.dirs[0].path).glob("many-*"))) == count
+        assert not hosted.logs.logs
+        return result
+
+    delta, image = new_topic("many", count)
+    await hosted.manager.create_new_logs(delta, image, run_io)
     created = dict(hosted.logs.logs)
-    assert len(created) == 5
+    assert len(created) == count
     assert hosted.manager.find(("many", 0)) is None
     hosted.manager.on_metadata_update(delta, image)
     assert {partition.tp: partition.log for partition in hosted.manager} == created
-    assert hosted.manager.plan_log_creation(delta, image) is None
+    await hosted.manager.create_new_logs(delta, image, lambda call: pytest.fail("the logs exist"))
 
 
-def test_even_one_log_is_created_in_an_executor(hosted: PartitionHost) -> None:
-    delta, image = new_topic("few", 1)
-    assert hosted.manager.plan_log_creation(delta, image) is not None
-    hosted.manager.on_metadata_update(delta, image)
-    assert hosted.manager.plan_log_creation(delta, image) is None
+@pytest.mark.parametrize("fails_before_creation", [True, False])
+async def test_logs_of_a_directory_that_fails_during_creation_are_offline(
+    hosted: PartitionHost, fails_before_creation: bool
+) -> None:
+    async def run_io(call: Callable[[], Any]) -> Any:
+        result = None if fails_before_creation else call()
+        hosted.manager.handle_storage_failure(StorageFailure("I/O error", hosted.logs.dirs[0].path))
+        return result or call()
 
-
-def test_failed_log_creation_is_reported_on_publish(hosted: PartitionHost) -> None:
-    hosted.manager.handle_storage_failure(StorageFailure("I/O error", hosted.logs.dirs[0].path))
     delta, image = new_topic("many", 5)
-    create = hosted.manager.plan_log_creation(delta, image)
-    assert create is not None
-    create()
+    await hosted.manager.create_new_logs(delta, image, run_io)
     hosted.manager.on_metadata_update(delta, image)
-    assert (len(hosted.manager), hosted.manager.offline_count) == (0, 5)
+    assert (len(hosted.manager), hosted.manager.offline_count, len(hosted.logs.logs)) == (0, 5, 0)
 
 
 def test_unusable_log_config_takes_only_that_topic_offline(hosted: PartitionHost) -> None:
