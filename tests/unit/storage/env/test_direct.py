@@ -2,6 +2,7 @@
 
 import errno
 import os
+from types import SimpleNamespace
 
 import pytest
 
@@ -38,12 +39,12 @@ def test_reserve_allocates_blocks_without_changing_size(fs, tmp_path):
     file.close()
 
 
-def test_reserve_beyond_free_space_fails_without_allocating(fs, tmp_path):
+def test_reserve_beyond_free_space_fails_without_allocating(fs, tmp_path, monkeypatch):
+    # The free space is simulated. If the real one grew during the test, the reservation would fill the disk.
+    monkeypatch.setattr(os, "fstatvfs", lambda fd: SimpleNamespace(f_blocks=100, f_bavail=10, f_frsize=4096))
     file = fs.open(str(tmp_path / "file"), create=True)
-    space = os.fstatvfs(file.fd)
-    too_much = (space.f_bavail + 1) * space.f_frsize
     with pytest.raises(OSError, match="No space left"):
-        file.reserve(too_much)
+        file.reserve(11 * 4096)
     assert os.fstat(file.fd).st_blocks == 0
     file.close()
 
