@@ -11,7 +11,7 @@ Produce:
 DeleteRecords commits the offset to the database before any consumer can see it. It also accepts the end offset of
 a damaged segment that keeps a partition offline, even for an internal topic.
 
-WriteTxnMarkers rejects the delayed requests of other brokers; see `odradek.broker.cluster.transactions`.
+WriteTxnMarkers rejects the delayed requests of other brokers; see `odradek.broker.cluster.peers.transactions`.
 """
 
 from __future__ import annotations

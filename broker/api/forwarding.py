@@ -25,7 +25,7 @@ from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
 
 if TYPE_CHECKING:
-    from odradek.broker.cluster.peers import PeerClient
+    from odradek.broker.cluster.peers.client import PeerClient
 
 MAX_CONCURRENT_REQUESTS = 16
 """Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others."""
@@ -132,7 +132,7 @@ class RequestForwarder:
     async def _send_to_peer(self, frame: bytes, principal: str, host: str, node_id: int) -> bytes:
         if self._peers is None:
             raise ForwardingError(f"broker {node_id} is not available")
-        from odradek.broker.cluster.peers import PeerUnavailable
+        from odradek.broker.cluster.peers.client import PeerUnavailable
 
         envelope = EnvelopeRequest(
             request_data=frame, request_principal=principal.encode(), client_host_address=ip_address(host).packed

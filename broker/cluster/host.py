@@ -20,13 +20,13 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.checkpoint_state import restore_log
-from odradek.broker.cluster.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.checkpoint_state import restore_log
+from odradek.broker.cluster.catalog.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.hydration import DamagedSegment
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
-from odradek.broker.cluster.hydration import DamagedSegment
-from odradek.broker.cluster.replay import Replay, replay_wals
-from odradek.broker.cluster.wal import WriteAheadLog
+from odradek.broker.cluster.wal.log import WriteAheadLog
+from odradek.broker.cluster.wal.replay import Replay, replay_wals
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.partition.errors import NotLeader, PartitionError, PartitionOpening, UnknownPartition

@@ -1,1 +1,1 @@
-"""Monitoring: the HTTP listener, Prometheus metrics, consumer lag and the console."""
+"""Monitoring: Prometheus metrics, consumer lag and health history."""

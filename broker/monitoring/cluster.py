@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from odradek.broker.cluster.checkpointer import Checkpointer
-from odradek.broker.cluster.compaction import CompactionUploader
+from odradek.broker.cluster.catalog.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.compaction import CompactionUploader
+from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.host import PartitionHost
-from odradek.broker.cluster.hydration import LogHydrator
-from odradek.broker.cluster.leadership import LeadershipManager
-from odradek.broker.cluster.maintenance import StoreMaintenance
-from odradek.broker.cluster.membership import MembershipManager
-from odradek.broker.cluster.wal import WriteAheadLog
+from odradek.broker.cluster.membership.leadership import LeadershipManager
+from odradek.broker.cluster.membership.manager import MembershipManager
+from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.remote import RemoteProblem

@@ -25,8 +25,6 @@ from odradek.broker.metadata.loader import build_topic_policy
 from odradek.broker.metadata.publishers import MetadataChangeLogger
 from odradek.broker.metadata.takeover import check_no_dynamic_sasl_configs
 from odradek.broker.monitoring.components import MonitoredComponents, MonitoredSecurity
-from odradek.broker.monitoring.http.server import HttpGate
-from odradek.broker.monitoring.server import MonitoringServer
 from odradek.broker.network.route import Route
 from odradek.broker.network.socket_server import LoginPolicy
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -44,6 +42,8 @@ from odradek.broker.server.handlers import build_routes
 from odradek.broker.server.mode import BrokerMode, SharedSteps
 from odradek.broker.server.publishers import DynamicConfigPublisher
 from odradek.broker.server.single_node import SingleNodeMode
+from odradek.broker.web.monitoring import MonitoringServer
+from odradek.broker.web.server import HttpGate
 from odradek.config.builders import build_http_security_config, build_metrics_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
@@ -324,8 +324,8 @@ class Broker:
         runtime, network = self._runtime, self._network
         if runtime.authorizer is None and not network.sasl and network.tls_listeners is None:
             return None, None
-        from odradek.broker.monitoring.http.access import HttpAccessControl
         from odradek.broker.monitoring.security import BrokerSecurity
+        from odradek.broker.web.access import HttpAccessControl
 
         config = build_http_security_config(runtime.static_resolver)
         security = BrokerSecurity(

@@ -14,19 +14,20 @@ from functools import partial
 from typing import Final
 
 from odradek import _platform
-from odradek.broker.cluster.checkpointer import Checkpointer
-from odradek.broker.cluster.compaction import CompactionUploader
+from odradek.broker.cluster.catalog.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.compaction import CompactionUploader
+from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import PartitionHost
-from odradek.broker.cluster.hydration import LogHydrator
-from odradek.broker.cluster.leadership import LeadershipManager
-from odradek.broker.cluster.maintenance import StoreMaintenance
-from odradek.broker.cluster.membership import MembershipManager
-from odradek.broker.cluster.peer_security import load_peer_security
-from odradek.broker.cluster.peers import PeerClient
+from odradek.broker.cluster.membership.leadership import LeadershipManager
+from odradek.broker.cluster.membership.manager import MembershipManager
+from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
+from odradek.broker.cluster.peers.client import PeerClient
+from odradek.broker.cluster.peers.security import load_peer_security
 from odradek.broker.cluster.schema import ClusterInfo
 from odradek.broker.cluster.startup import (
     claim_store,
@@ -35,8 +36,7 @@ from odradek.broker.cluster.startup import (
     log_unsafe_settings,
     open_cluster,
 )
-from odradek.broker.cluster.wal import WriteAheadLog
-from odradek.broker.cluster.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
+from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND

@@ -41,7 +41,7 @@ from odradek.config.share_groups import build_share_group_config
 from odradek.storage.env.disk import Disk
 
 if TYPE_CHECKING:
-    from odradek.broker.cluster.peers import PeerClient
+    from odradek.broker.cluster.peers.client import PeerClient
 
 STALE_CHECK_INTERVAL_MS = 250
 COORDINATOR_EXECUTOR = "coordinators"
@@ -161,7 +161,7 @@ class CoordinatorComponents:
     def _route_markers(self, runtime: RuntimeComponents, peers: PeerClient | None) -> MarkerAppender:
         if peers is None:
             return self.marker_writer.write_marker
-        from odradek.broker.cluster.transactions import MarkerRouter
+        from odradek.broker.cluster.peers.transactions import MarkerRouter
 
         return MarkerRouter(
             node_id=runtime.config.node_id,
@@ -174,7 +174,7 @@ class CoordinatorComponents:
     def _route_verifications(self, runtime: RuntimeComponents, peers: PeerClient | None) -> VerifyPartitions:
         if peers is None:
             return self.transactions.verify
-        from odradek.broker.cluster.transactions import VerificationRouter
+        from odradek.broker.cluster.peers.transactions import VerificationRouter
 
         return VerificationRouter(
             node_id=runtime.config.node_id,
@@ -187,7 +187,7 @@ class CoordinatorComponents:
     def _route_share_state(self, runtime: RuntimeComponents, peers: PeerClient | None) -> RemoteCall | None:
         if peers is None:
             return None
-        from odradek.broker.cluster.share_state import ShareStateRouter
+        from odradek.broker.cluster.peers.share_state import ShareStateRouter
 
         return ShareStateRouter(peers, runtime.tasks)
 

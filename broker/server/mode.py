@@ -11,7 +11,7 @@ from odradek.broker.runtime.lifecycle import LifecycleStep
 from odradek.broker.server.components import NetworkComponents
 
 if TYPE_CHECKING:
-    from odradek.broker.cluster.peers import PeerClient
+    from odradek.broker.cluster.peers.client import PeerClient
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteTierMonitor
     from odradek.broker.remote.reader import RemoteLogReader

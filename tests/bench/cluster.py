@@ -33,7 +33,7 @@ import asyncpg
 import confluent_kafka
 from obstore.store import S3Store
 
-from odradek.broker.cluster.wal import MAX_INLINE_BYTES, MAX_OBJECT_BYTES
+from odradek.broker.cluster.wal.log import MAX_INLINE_BYTES, MAX_OBJECT_BYTES
 from odradek.broker.remote.cloud_backend import PART_BYTES
 from tests.bench.kafka import generators, process
 from tests.bench.kafka.brokers import KafkaUnderTest

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.groups import commit_offsets
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.groups import commit_offsets
 from tests.support import cli
 from tests.support.broker import BrokerProcess
 from tests.support.broker_pair import BrokerPair

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
 
+from odradek.broker.client.client import RetryBackoff
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli.commands import HELP_SECTIONS
-from odradek.broker.tools.client.client import RetryBackoff
 from odradek.testing.certificates import CertificateAuthority
 from tests.support import cli
 from tests.support.secure_broker import MUTUAL_TLS, PASSWORD_MECHANISMS, SASL_MECHANISMS, SPECIAL_USERS, SecureBroker

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from odradek.broker.tools.client.client import ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import ArrayType, WireType
 from odradek.protocol.codec.schema import field_specs

@@ -15,9 +15,9 @@ from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.console.pages import ConsolePages
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.web.console.pages import ConsolePages
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.types import TopicPartition

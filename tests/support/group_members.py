@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from confluent_kafka import Consumer, KafkaException
 
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.errors import ResponseError
-from odradek.broker.tools.client.groups import describe_group, fetch_committed_offsets
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.groups import describe_group, fetch_committed_offsets
 from tests.support.raw_client import eventually
 
 STABLE_TIMEOUT_S = 60

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from odradek.broker.monitoring.components import ListenerSecurity
-from odradek.broker.monitoring.http.server import HttpUser
 from odradek.broker.security.acl import Acl, AclPermissionType, PatternType, Permission
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.broker.web.server import HttpUser
 from odradek.config.views import AuthorizerConfig
 
 CERTIFICATE_EXPIRY_MS = 4_000_000_000_000

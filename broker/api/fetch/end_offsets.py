@@ -16,7 +16,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 
 if TYPE_CHECKING:
-    from odradek.broker.cluster.peers import PeerClient
+    from odradek.broker.cluster.peers.client import PeerClient
 
 PARTITIONS_PER_REQUEST: Final = 500
 PARTITION_TIMEOUT_MS: Final = 200
@@ -53,7 +53,7 @@ async def list_end_offsets(
         elif (leader := topic.partitions[index].leader) != NO_LEADER:
             keys_by_leader.setdefault(leader, {})[topic.name, index] = (topic_id, index)
     if peers is not None and keys_by_leader:
-        from odradek.broker.cluster.peers import PeerUnavailable
+        from odradek.broker.cluster.peers.client import PeerUnavailable
 
         async def ask(leader: int, led: dict[tuple[str, int], tuple[bytes, int]]) -> None:
             names = sorted(led)

@@ -14,7 +14,7 @@ from typing import Final
 
 from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_peer_offsets
 from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
-from odradek.broker.cluster.peers import PeerClient, PeerUnavailable
+from odradek.broker.cluster.peers.client import PeerClient, PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.lag.timestamps import EndOffsetHistory

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from itertools import product
 from typing import Any, NamedTuple
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
     SUPPORTED_PERMISSIONS,
@@ -27,8 +29,6 @@ from odradek.broker.tools.cli.options import (
     require_one_action,
 )
 from odradek.broker.tools.cli.output import print_json
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.errors import ClientError, raise_for_error
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from odradek.broker.client.cluster import BrokerNode
+from odradek.broker.client.errors import BrokerConnectionError
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.broker.tools.client.cluster import BrokerNode
-from odradek.broker.tools.client.errors import BrokerConnectionError
 from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS, ApiKey
 
 ApiVersionRanges = dict[int, tuple[int, int]]

@@ -15,11 +15,11 @@ from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.config import ClientConfig, parse_client_config
+from odradek.broker.client.errors import ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.config import ClientConfig, parse_client_config
-from odradek.broker.tools.client.errors import ClientError
 from odradek.config.errors import InvalidConfig
 from odradek.config.sources import read_properties
 
@@ -79,7 +79,7 @@ def open_client(
     try:
         config = parse_client_config(properties, defaults)
         if "security.protocol" in properties:
-            from odradek.broker.tools.client.security import with_security  # slow to import
+            from odradek.broker.client.security import with_security  # slow to import
 
             config = with_security(config, properties)
         with ClusterClient(options.bootstrap_server, config) as client:

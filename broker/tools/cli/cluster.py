@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import NO_LEADER
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import NO_LEADER
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
 
 MIGRATION_ACTIONS = ("import", "export", "activate")

@@ -10,12 +10,12 @@ import re
 from argparse import Namespace
 from typing import Any
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import raise_for_error
 from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_mechanism_name
 from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.errors import raise_for_error
 from odradek.broker.tools.offline.dump.json_converter import format_java_double
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_client_quotas import (

@@ -5,6 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Any, NamedTuple
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import UnsupportedApiError, raise_for_error, single_result
 from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
@@ -16,8 +18,6 @@ from odradek.broker.tools.cli.config_entities import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.errors import UnsupportedApiError, raise_for_error, single_result
 from odradek.protocol.messages.describe_configs import (
     DescribeConfigsRequest,
     DescribeConfigsResource,

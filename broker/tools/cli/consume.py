@@ -17,14 +17,10 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
-from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
-from odradek.broker.tools.cli.output import write_stdout_bytes
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.consumer import (
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.consumer import (
     READ_COMMITTED,
     READ_UNCOMMITTED,
     ConsumerRecord,
@@ -36,8 +32,12 @@ from odradek.broker.tools.client.consumer import (
     TopicSubscription,
     parse_reset_strategy,
 )
-from odradek.broker.tools.client.errors import ClientError
-from odradek.broker.tools.client.offsets import EARLIEST, LATEST
+from odradek.broker.client.errors import ClientError
+from odradek.broker.client.offsets import EARLIEST, LATEST
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
+from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.records.batch import TimestampType
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from odradek.broker.client.client import ClusterClient, PartitionResult
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import ResponseError
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.partition_json import read_partition_entries
-from odradek.broker.tools.client.client import ClusterClient, PartitionResult
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.errors import ResponseError
 from odradek.protocol.messages.delete_records import (
     DeleteRecordsPartition,
     DeleteRecordsRequest,

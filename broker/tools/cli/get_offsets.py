@@ -11,14 +11,14 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.offsets import EARLIEST, LATEST, NO_OFFSET, list_offsets
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_filter import TopicFilter
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.offsets import EARLIEST, LATEST, NO_OFFSET, list_offsets
 
 SPECIAL_TIMESTAMPS = {
     "latest": LATEST,

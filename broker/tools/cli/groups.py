@@ -13,15 +13,11 @@ from argparse import Namespace
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client
-from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
-from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.errors import ResponseError, UnknownPartitionError, format_error_code
-from odradek.broker.tools.client.groups import (
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import ResponseError, UnknownPartitionError, format_error_code
+from odradek.broker.client.groups import (
     ConsumerGroupDescription,
     ConsumerGroupListing,
     MemberDescription,
@@ -32,7 +28,7 @@ from odradek.broker.tools.client.groups import (
     fetch_committed_offsets,
     list_groups,
 )
-from odradek.broker.tools.client.offsets import (
+from odradek.broker.client.offsets import (
     LATEST,
     NO_OFFSET,
     OffsetResults,
@@ -40,6 +36,10 @@ from odradek.broker.tools.client.offsets import (
     list_offsets,
     start_offsets,
 )
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
+from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.errors import ErrorCode

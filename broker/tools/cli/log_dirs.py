@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import raise_for_error
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
 from odradek.broker.tools.cli.output import format_broker_ids, print_json
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.errors import raise_for_error
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsRequest, DescribeLogDirsResult
 

@@ -17,15 +17,15 @@ import sys
 from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import ClientError
+from odradek.broker.client.producer import ACKS_ALL, ProducerRecord, TopicProducer, TopicProducerConfig
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.errors import ClientError
-from odradek.broker.tools.client.producer import ACKS_ALL, ProducerRecord, TopicProducer, TopicProducerConfig
 from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.records.compression import CompressionType
 

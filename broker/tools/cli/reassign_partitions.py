@@ -16,6 +16,16 @@ from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import format_error_code
+from odradek.broker.client.reassignments import (
+    ReplicaLogDirInfo,
+    alter_partition_reassignments,
+    alter_replica_log_dirs,
+    describe_replica_log_dirs,
+    list_partition_reassignments,
+)
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.config_entities import BROKERS, TOPICS, ConfigEntity
 from odradek.broker.tools.cli.config_resources import alter
@@ -23,16 +33,6 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
 from odradek.broker.tools.cli.output import format_broker_ids, print_json
 from odradek.broker.tools.cli.partition_json import FORMAT_VERSION, read_partition_entries
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.errors import format_error_code
-from odradek.broker.tools.client.reassignments import (
-    ReplicaLogDirInfo,
-    alter_partition_reassignments,
-    alter_replica_log_dirs,
-    describe_replica_log_dirs,
-    list_partition_reassignments,
-)
 from odradek.protocol.errors import ErrorCode
 
 ANY_LOG_DIR = "any"

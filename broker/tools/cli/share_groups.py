@@ -9,6 +9,17 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.groups import ConsumerGroupDescription, delete_group, list_groups
+from odradek.broker.client.share_groups import (
+    SHARE_PROTOCOL_TYPE,
+    alter_share_offsets,
+    delete_share_offsets,
+    describe_share_group,
+    list_share_offsets,
+)
 from odradek.broker.tools.cli.client_options import open_client
 from odradek.broker.tools.cli.groups import (
     EMPTY_STATE,
@@ -25,17 +36,6 @@ from odradek.broker.tools.cli.groups import (
 )
 from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.errors import ResponseError
-from odradek.broker.tools.client.groups import ConsumerGroupDescription, delete_group, list_groups
-from odradek.broker.tools.client.share_groups import (
-    SHARE_PROTOCOL_TYPE,
-    alter_share_offsets,
-    delete_share_offsets,
-    describe_share_group,
-    list_share_offsets,
-)
 from odradek.protocol.errors import ErrorCode
 
 ACTIONS = ("list", "describe", "delete", "reset-offsets", "delete-offsets")

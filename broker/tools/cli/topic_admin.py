@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
+from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.topic_filter import resolve_topics
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.errors import ResponseError, UnsupportedApiError, raise_for_error
-from odradek.broker.tools.client.reassignments import OngoingReassignments, list_partition_reassignments
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_partitions import (
     CreatePartitionsAssignment,

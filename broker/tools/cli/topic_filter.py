@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import ClusterMetadata
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import ClusterMetadata
 
 
 class TopicFilter:

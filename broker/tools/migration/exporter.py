@@ -16,13 +16,13 @@ from functools import partial
 from itertools import cycle
 from typing import Final
 
-from odradek.broker.cluster.checkpoint_state import restore_log
+from odradek.broker.cluster.catalog.checkpoint_state import restore_log
+from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import StoredPartition
-from odradek.broker.cluster.hydration import LogHydrator
-from odradek.broker.cluster.replay import Replay, replay_wals
 from odradek.broker.cluster.startup import describe_topic_defaults
+from odradek.broker.cluster.wal.replay import Replay, replay_wals
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import image_records

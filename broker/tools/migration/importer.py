@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from odradek.broker.cluster.catalog.packs import Slice, upload_slices
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH
 from odradek.broker.cluster.database import PartitionCheckpoint
-from odradek.broker.cluster.packs import Slice, upload_slices
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.startup import claim_store
 from odradek.broker.cluster.writer import NewObject

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 
 from odradek._platform import usable_cpu_count
-from odradek.broker.cluster.packs import Slice
+from odradek.broker.cluster.catalog.packs import Slice
 from odradek.broker.cluster.startup import describe_topic_defaults
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 
-from odradek.broker.tools.client.client import ClusterClient
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.config import ClientConfig
-from odradek.broker.tools.client.consumer import READ_COMMITTED, READ_UNCOMMITTED, fetch
-from odradek.broker.tools.client.errors import ClientError, format_error_code, is_retriable, raise_for_error
-from odradek.broker.tools.client.groups import fetch_committed_offsets
-from odradek.broker.tools.client.offsets import EARLIEST, LATEST, list_offsets
-from odradek.broker.tools.client.producer import ACKS_ALL
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.consumer import READ_COMMITTED, READ_UNCOMMITTED, fetch
+from odradek.broker.client.errors import ClientError, format_error_code, is_retriable, raise_for_error
+from odradek.broker.client.groups import fetch_committed_offsets
+from odradek.broker.client.offsets import EARLIEST, LATEST, list_offsets
+from odradek.broker.client.producer import ACKS_ALL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_topics import CreatableTopic, CreatableTopicConfig, CreateTopicsRequest
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
@@ -35,7 +35,7 @@ def connect(bootstrap_servers: str, security: Mapping[str, str]) -> Iterator[Hel
     config = ClientConfig(client_id=HELPER_CLIENT_ID)
     try:
         if security:
-            from odradek.broker.tools.client.security import with_security  # slow to import
+            from odradek.broker.client.security import with_security  # slow to import
 
             config = with_security(config, security)
         with ClusterClient(bootstrap_servers, config) as client:

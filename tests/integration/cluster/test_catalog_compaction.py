@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.cluster import hydration
-from odradek.broker.cluster.compaction import MERGE_COUNT, CompactionUploader
+from odradek.broker.cluster.catalog import hydration
+from odradek.broker.cluster.catalog.compaction import MERGE_COUNT, CompactionUploader
+from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.packs import plan_slices, upload_slices
 from odradek.broker.cluster.context import OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
-from odradek.broker.cluster.hydration import LogHydrator
-from odradek.broker.cluster.packs import plan_slices, upload_slices
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
 from odradek.storage.errors import InvalidTimestamp

@@ -11,16 +11,18 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.cluster import database, packs, wal
-from odradek.broker.cluster.checkpoint_state import restore_log
-from odradek.broker.cluster.checkpointer import Checkpointer
+from odradek.broker.cluster import database
+from odradek.broker.cluster.catalog import packs
+from odradek.broker.cluster.catalog.checkpoint_state import restore_log
+from odradek.broker.cluster.catalog.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.merge import plan_merges
+from odradek.broker.cluster.catalog.packs import Slice, plan_slices, upload_slices
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import ClusterDatabase
-from odradek.broker.cluster.merge import plan_merges
-from odradek.broker.cluster.packs import Slice, plan_slices, upload_slices
 from odradek.broker.cluster.schema import ensure_schema
-from odradek.broker.cluster.wal import WriteAheadLog
-from odradek.broker.cluster.wal_reader import read_wal
+from odradek.broker.cluster.wal import log as wal
+from odradek.broker.cluster.wal.log import WriteAheadLog
+from odradek.broker.cluster.wal.reader import read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.tasks import TaskOwner

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.cluster import garbage, merge
+from odradek.broker.cluster.catalog import garbage, merge
+from odradek.broker.cluster.catalog.garbage import GarbageCollector
+from odradek.broker.cluster.catalog.merge import SliceMerger
+from odradek.broker.cluster.catalog.retention import TotalRetention
 from odradek.broker.cluster.context import OwnedPartition
 from odradek.broker.cluster.database import Member, Membership
-from odradek.broker.cluster.garbage import GarbageCollector
-from odradek.broker.cluster.merge import SliceMerger
-from odradek.broker.cluster.retention import TotalRetention
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.startup import claim_store
 from odradek.broker.cluster.writer import parse_object_key

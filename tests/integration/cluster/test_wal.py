@@ -11,15 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.cluster import wal as wal_module
-from odradek.broker.cluster import wal_limits, wal_reader
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import ClusterDatabase, WalRow
 from odradek.broker.cluster.errors import WriterFenced
 from odradek.broker.cluster.schema import ensure_schema
-from odradek.broker.cluster.wal import WriteAheadLog
-from odradek.broker.cluster.wal_format import decode_directory
-from odradek.broker.cluster.wal_reader import CorruptWal, read_wal
+from odradek.broker.cluster.wal import limits as wal_limits
+from odradek.broker.cluster.wal import log as wal_module
+from odradek.broker.cluster.wal import reader as wal_reader
+from odradek.broker.cluster.wal.format import decode_directory
+from odradek.broker.cluster.wal.log import WriteAheadLog
+from odradek.broker.cluster.wal.reader import CorruptWal, read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
 from odradek.broker.partition.errors import NotEnoughReplicas, NotLeader, UnknownPartition

@@ -15,12 +15,12 @@ LAZY_MODULES = (
     "email",
     "odradek.broker.monitoring.lag.collector",
     # Loaded by the first console request.
-    "odradek.broker.monitoring.console.pages",
+    "odradek.broker.web.console.pages",
     "jinja2",
     "html",
     # Loaded only with TLS, SASL or an authorizer.
     "odradek.broker.monitoring.collectors.security",
-    "odradek.broker.monitoring.http.access",
+    "odradek.broker.web.access",
     "odradek.broker.monitoring.security",
     # Loaded by the first batch or regular expression that needs them.
     "snappy",

@@ -13,7 +13,7 @@ from odradek.config.docs import UNIMPLEMENTED_KEYS, find_implemented_keys
 from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS
 
 ROOT = Path(__file__).resolve().parents[3]
-TOOLS = {"broker/tools/cli", "broker/tools/client"}
+TOOLS = {"broker/tools/cli", "broker/client"}
 """Client tools are excluded, because some of their options share names with broker configs."""
 SOURCE_TEXT = "\n".join(
     path.read_text(encoding="utf-8")

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.monitoring.console.formatting import format_bytes
-from odradek.broker.monitoring.console.readers.health import read_broker_summary
-from odradek.broker.monitoring.http.server import HttpRequest
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE
+from odradek.broker.web.console.formatting import format_bytes
+from odradek.broker.web.console.readers.health import read_broker_summary
+from odradek.broker.web.server import HttpRequest
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import RemoteStorageError

@@ -334,7 +334,7 @@ async def test_logs_are_created_in_an_executor_and_registered_on_the_event_loop(
 ) -> None:
     async def run_io(call: Callable[[], Any]) -> Any:
         result = await asyncio.to_thread(call)
-        assert len(list(Path(hosted.logs.dirs[0].path).glob("many-*"))) == count
+        assert len(result.logs) == count
         assert not hosted.logs.logs
         return result
 

@@ -11,7 +11,7 @@ import pytest
 from odradek.broker.api import clustered
 from odradek.broker.api.errors import ERROR_CODES
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
-from odradek.broker.cluster.transactions import MarkerRouter
+from odradek.broker.cluster.peers.transactions import MarkerRouter
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import MarkerWriter

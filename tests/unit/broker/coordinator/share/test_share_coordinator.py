@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from odradek.broker.api.groups.share_state import ShareStateApi
-from odradek.broker.cluster.peers import PeerUnavailable
-from odradek.broker.cluster.share_state import ShareStateRouter
+from odradek.broker.cluster.peers.client import PeerUnavailable
+from odradek.broker.cluster.peers.share_state import ShareStateRouter
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.coordinator.share import coordinator as coordinator_module
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from odradek.broker.client.cluster import BrokerNode, TopicPartition
+from odradek.broker.client.groups import ConsumerGroupDescription, ConsumerGroupListing, MemberDescription
 from odradek.broker.tools.cli.groups import (
     PartitionAssignmentState,
     format_assignment,
@@ -11,8 +13,6 @@ from odradek.broker.tools.cli.groups import (
     format_state_table,
     state_warning,
 )
-from odradek.broker.tools.client.cluster import BrokerNode, TopicPartition
-from odradek.broker.tools.client.groups import ConsumerGroupDescription, ConsumerGroupListing, MemberDescription
 
 PARTITION = TopicPartition("a-topic-with-a-long-name", 3)
 

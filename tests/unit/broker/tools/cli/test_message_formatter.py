@@ -7,10 +7,10 @@ import struct
 
 import pytest
 
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.consumer import ConsumerRecord
 from odradek.broker.tools.cli.consume import DefaultMessageFormatter, DeserializationError, format_json
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.client.cluster import TopicPartition
-from odradek.broker.tools.client.consumer import ConsumerRecord
 from odradek.protocol.records.batch import TimestampType
 from odradek.protocol.records.record import Record
 

@@ -1,0 +1,557 @@
+"""A minimal consumer for the tools: fetching, group membership (KIP-848) and offset commits.
+
+Without a group, the consumer reads either one given partition or all partitions of its topics, including partitions
+created later. With a group, it reads its assigned partitions and commits the processed offsets before each heartbeat
+and on close.
+
+Fetch sessions are not used. Control batches are never returned, nor are aborted records under read_committed.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol
+
+from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.cluster import NO_LEADER, TopicPartition
+from odradek.broker.client.errors import (
+    BrokerConnectionError,
+    ClientError,
+    ResponseError,
+    is_retriable,
+    raise_for_error,
+)
+from odradek.broker.client.groups import commit_offsets, fetch_committed_offsets
+from odradek.broker.client.offsets import EARLIEST, LATEST, list_offsets
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
+from odradek.protocol.records.batch import TimestampType, has_valid_crc, iter_batches
+from odradek.protocol.records.control import AbortedBatchTracker
+from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.record import Record, iter_records
+
+READ_UNCOMMITTED = 0
+READ_COMMITTED = 1
+MAX_FETCH_VERSION = 12
+"""The last Fetch version that identifies topics by name."""
+FETCH_MIN_BYTES = 1
+FETCH_MAX_BYTES = 50 << 20
+MAX_PARTITION_FETCH_BYTES = 1 << 20
+"""Kafka's default for `max.partition.fetch.bytes`. The broker still returns a first batch that is larger."""
+
+UNASSIGNED_HEARTBEAT_INTERVAL_S = 0.5
+"""Maximum heartbeat interval while the member has no partitions.
+
+The coordinator may compute the assignment some time after the join, and only a heartbeat response can deliver it.
+"""
+JOIN_GROUP_MEMBER_EPOCH = 0
+LEAVE_GROUP_MEMBER_EPOCH = -1
+REBALANCE_TIMEOUT_MS = 45_000
+"""Maximum time this member may take to acknowledge a partition revocation."""
+FENCED_ERRORS = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
+
+PartitionsByTopicId = dict[bytes, list[int]]
+
+
+FETCH_MAX_WAIT_S = 0.5
+"""Kept short so that fetches do not delay heartbeats."""
+ERROR_BACKOFF_S = 0.1
+METADATA_REFRESH_INTERVAL_S = 5.0
+"""Interval between checks for new topics and partitions."""
+STALE_COMMIT_ERRORS = (ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH)
+"""Commit errors that mean the group has rebalanced. They are ignored, so records may be consumed twice."""
+
+
+class ConsumerRecord(NamedTuple):
+    """A consumed record with its partition and batch metadata."""
+
+    partition: TopicPartition
+    record: Record
+    timestamp_type: TimestampType
+    leader_epoch: int
+
+
+class CompletedFetch(NamedTuple):
+    """The result of fetching one partition: records and the next fetch offset, or an error code."""
+
+    partition: TopicPartition
+    records: list[ConsumerRecord]
+    next_offset: int
+    error_code: int
+
+
+def fetch(
+    client: ClusterClient,
+    positions: Mapping[TopicPartition, int],
+    *,
+    max_wait_ms: int,
+    isolation_level: int = READ_UNCOMMITTED,
+) -> list[CompletedFetch]:
+    """Send one Fetch request to each partition leader.
+
+    Args:
+        client: Cluster client.
+        positions: Fetch offset by partition.
+        max_wait_ms: Maximum time the broker waits for new records.
+        isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
+
+    Returns:
+        Per-partition results. Partitions without a leader have LEADER_NOT_AVAILABLE or UNKNOWN_TOPIC_OR_PARTITION.
+
+    Raises:
+        BrokerConnectionError: A leader is unreachable.
+    """
+    by_leader, results = _group_by_leader(client, positions)
+    connections = [client.connection(leader) for leader in by_leader]
+    timeout_s = client.config.request_timeout_s + max_wait_ms / 1000
+    try:
+        for connection, partitions in zip(connections, by_leader.values(), strict=True):
+            request = _build_fetch_request({tp: positions[tp] for tp in partitions}, max_wait_ms, isolation_level)
+            connection.send(request, max_version=MAX_FETCH_VERSION)
+        responses = [connection.receive(timeout_s=timeout_s) for connection in connections]
+    except ClientError:
+        for leader in by_leader:  # the healthy connections may have unread responses
+            client.disconnect(leader)
+        raise
+    for connection, response in zip(connections, responses, strict=True):
+        for topic in response.responses:
+            for partition_data in topic.partitions:
+                partition = TopicPartition(topic.topic, partition_data.partition_index)
+                if partition not in positions:
+                    raise ClientError(f"{connection.address} returned unrequested partition {partition}")
+                results.append(_parse_partition_data(partition, partition_data, positions[partition], isolation_level))
+    return results
+
+
+def _group_by_leader(
+    client: ClusterClient, positions: Mapping[TopicPartition, int]
+) -> tuple[dict[int, list[TopicPartition]], list[CompletedFetch]]:
+    cluster = client.fetch_metadata(sorted({partition.topic for partition in positions}))
+    by_leader: dict[int, list[TopicPartition]] = {}
+    leaderless = []
+    for partition, offset in positions.items():
+        leader = cluster.leader(partition)
+        if leader != NO_LEADER:
+            by_leader.setdefault(leader, []).append(partition)
+            continue
+        if (denial := cluster.authorization_error(partition.topic)) is not None:
+            raise denial
+        is_known = cluster.partition(partition) is not None
+        code = ErrorCode.LEADER_NOT_AVAILABLE if is_known else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        leaderless.append(CompletedFetch(partition, [], offset, code))
+    return by_leader, leaderless
+
+
+def _build_fetch_request(
+    positions: Mapping[TopicPartition, int], max_wait_ms: int, isolation_level: int
+) -> FetchRequest:
+    topics: dict[str, FetchTopic] = {}
+    for (name, index), offset in positions.items():
+        topic = topics.setdefault(name, FetchTopic(topic=name, partitions=[]))
+        partition_data = FetchPartition(
+            partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_FETCH_BYTES
+        )
+        topic.partitions.append(partition_data)
+    return FetchRequest(
+        max_wait_ms=max_wait_ms,
+        min_bytes=FETCH_MIN_BYTES,
+        max_bytes=FETCH_MAX_BYTES,
+        isolation_level=isolation_level,
+        topics=list(topics.values()),
+    )
+
+
+def _parse_partition_data(
+    partition: TopicPartition, partition_data: Any, fetch_offset: int, isolation_level: int
+) -> CompletedFetch:
+    if partition_data.error_code or not partition_data.records:
+        return CompletedFetch(partition, [], fetch_offset, partition_data.error_code)
+    aborted = partition_data.aborted_transactions if isolation_level == READ_COMMITTED else None
+    tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in aborted or ())
+    records: list[ConsumerRecord] = []
+    next_offset = fetch_offset
+    try:
+        for batch_position, header in iter_batches(partition_data.records):
+            if not has_valid_crc(partition_data.records, batch_position, header):
+                raise RecordsError(f"CRC mismatch in batch at offset {header.base_offset}")
+            if not tracker.is_aborted(partition_data.records, batch_position, header) and not header.is_control:
+                timestamp_type, epoch = header.timestamp_type, header.partition_leader_epoch
+                records += [
+                    ConsumerRecord(partition, record, timestamp_type, epoch)
+                    for record in iter_records(partition_data.records, batch_position, header, max_size=2**31 - 1)
+                    if record.offset >= fetch_offset
+                ]
+            next_offset = max(next_offset, header.next_offset)
+    except RecordsError as error:
+        if not records:  # otherwise the next fetch starts at this batch and reports it
+            raise ClientError(f"{partition} cannot be read at offset {next_offset}: {error}") from error
+    return CompletedFetch(partition, records, next_offset, 0)
+
+
+class MembershipManager:
+    """Maintains membership in a consumer group through heartbeats (KIP-848).
+
+    If a heartbeat response revokes partitions, the next heartbeat gives them up. The caller must commit their offsets
+    before sending that next heartbeat.
+
+    Args:
+        client: Cluster client.
+        group_id: The group to join.
+        topic: Topic to subscribe to, or None.
+        regex: Topic pattern to subscribe to, or None.
+    """
+
+    def __init__(self, client: ClusterClient, group_id: str, *, topic: str | None, regex: str | None) -> None:
+
+        self.group_id = group_id
+        self.member_id = base64.urlsafe_b64encode(os.urandom(16)).decode().rstrip("=")
+        self._client = client
+        self._topic = topic
+        self._regex = regex
+        # Updated by heartbeat().
+        self.member_epoch = JOIN_GROUP_MEMBER_EPOCH
+        self.assigned_partitions: list[TopicPartition] = []
+        self._assignment: PartitionsByTopicId = {}  # the same partitions, by topic id
+        self._needs_ack = True  # the coordinator is waiting for an assignment change to be acknowledged
+        self._next_heartbeat_s = 0.0
+
+    def is_heartbeat_due(self) -> bool:
+        """Return whether a heartbeat should be sent now."""
+        return self._needs_ack or self._client.config.now_s() >= self._next_heartbeat_s
+
+    def heartbeat(self) -> bool:
+        """Send a heartbeat, which acknowledges any earlier revocation, and apply the new assignment.
+
+        Returns:
+            Whether the assignment changed.
+
+        Raises:
+            ResponseError: The coordinator rejected the heartbeat.
+            BrokerConnectionError: The coordinator is unreachable.
+        """
+        previous_assignment = self._assignment
+        response = self._send_heartbeat(self.member_epoch)
+        if response.error_code in FENCED_ERRORS:
+            self._assignment, self.assigned_partitions = {}, []  # fenced: drop the assignment and rejoin
+            response = self._send_heartbeat(JOIN_GROUP_MEMBER_EPOCH)
+        raise_for_error(response.error_code, response.error_message)
+        self.member_epoch = response.member_epoch
+        if response.assignment is not None:
+            self._assignment = {
+                topic.topic_id: list(topic.partitions) for topic in response.assignment.topic_partitions
+            }
+            self.assigned_partitions = self._resolve_topic_names(self._assignment)
+        interval_s = response.heartbeat_interval_ms / 1000
+        self._next_heartbeat_s = self._client.config.now_s() + (
+            interval_s if self._assignment else min(interval_s, UNASSIGNED_HEARTBEAT_INTERVAL_S)
+        )
+        self._needs_ack = self._assignment != previous_assignment
+        return self._needs_ack
+
+    def leave(self) -> None:
+        """Leave the group. If the coordinator is unreachable, the session expires instead."""
+        if self.member_epoch > JOIN_GROUP_MEMBER_EPOCH:
+            with suppress(BrokerConnectionError):
+                self._send_heartbeat(LEAVE_GROUP_MEMBER_EPOCH)
+
+    def _send_heartbeat(self, epoch: int) -> Any:
+        is_joining, is_leaving = epoch == JOIN_GROUP_MEMBER_EPOCH, epoch == LEAVE_GROUP_MEMBER_EPOCH
+        owned_partitions = [
+            RequestTopicPartitions(topic_id=topic_id, partitions=indexes)
+            for topic_id, indexes in self._assignment.items()
+        ]
+        request = ConsumerGroupHeartbeatRequest(
+            group_id=self.group_id,
+            member_id=self.member_id,
+            member_epoch=epoch,
+            rebalance_timeout_ms=REBALANCE_TIMEOUT_MS if is_joining else -1,
+            subscribed_topic_names=([] if self._topic is None else [self._topic]) if is_joining else None,
+            subscribed_topic_regex=self._regex if is_joining else None,
+            topic_partitions=None if is_leaving else owned_partitions,
+        )
+        return self._client.request_from_coordinator(GROUP_KEY_TYPE, self.group_id, request)
+
+    def _resolve_topic_names(self, partitions: PartitionsByTopicId) -> list[TopicPartition]:
+        """Resolve topic ids to names, omitting deleted topics."""
+        if not partitions:
+            return []
+        names = {topic.topic_id: name for name, topic in self._client.fetch_metadata().topics.items()}
+        return sorted(
+            TopicPartition(names[topic_id], index)
+            for topic_id, indexes in partitions.items()
+            if topic_id in names
+            for index in indexes
+        )
+
+
+class PartitionSource(Protocol):
+    """Supplies the partitions to consume when there is no group."""
+
+    def poll_assignment(self) -> list[TopicPartition] | None:
+        """Return the partitions to consume, or None to keep the current assignment."""
+        ...
+
+
+class ManualAssignment:
+    """A fixed assignment of a single partition."""
+
+    def __init__(self, partition: TopicPartition) -> None:
+        self._partition: TopicPartition | None = partition
+
+    def poll_assignment(self) -> list[TopicPartition] | None:
+        """Return the partition on the first call and None afterwards."""
+        partition, self._partition = self._partition, None
+        return None if partition is None else [partition]
+
+
+class TopicSubscription:
+    """All partitions of one topic, or of all non-internal topics that match a filter.
+
+    Args:
+        client: Client used to fetch metadata.
+        topic: Topic name, or None to use `topic_filter`.
+        topic_filter: Predicate on topic names.
+    """
+
+    def __init__(self, client: ClusterClient, topic: str | None, topic_filter: Callable[[str], bool]) -> None:
+        self._client = client
+        self._topic = topic
+        self._topic_filter = topic_filter
+        self._next_refresh_s = 0.0
+
+    def poll_assignment(self) -> list[TopicPartition] | None:
+        """Return the matching partitions, or None if no metadata refresh is due yet. May auto-create the topic."""
+        now_s = self._client.config.now_s()
+        if now_s < self._next_refresh_s:
+            return None
+        self._next_refresh_s = now_s + METADATA_REFRESH_INTERVAL_S
+        cluster = self._client.fetch_metadata(None if self._topic is None else [self._topic], allow_auto_create=True)
+        if self._topic is not None and (denial := cluster.authorization_error(self._topic)) is not None:
+            raise denial
+        matched = [
+            partition
+            for name, topic in cluster.topics.items()
+            if self._topic is not None or (not topic.is_internal and self._topic_filter(name))
+            for partition in cluster.partitions_for_topic(name)
+        ]
+        if self._topic is not None and not matched:
+            self._next_refresh_s = now_s  # the topic may be created at any moment
+        return matched
+
+
+class StartPosition(NamedTuple):
+    """Where to start in a partition that has no committed offset.
+
+    Attributes:
+        reset_strategy: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
+        offset: An explicit offset to start at, or None.
+    """
+
+    reset_strategy: int = LATEST
+    offset: int | None = None
+
+
+class SimpleConsumer:
+    """Consumes records, optionally as a group member. Not thread-safe.
+
+    Args:
+        client: Cluster client.
+        partition_source: Partitions to consume if `membership` is None.
+        start_position: Position for partitions without a committed offset.
+        isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
+        membership: Group membership, or None to consume without a group.
+        auto_commit: Whether to commit processed offsets. Ignored without a group.
+        on_disconnect: Called with each connection error that will be retried.
+    """
+
+    def __init__(
+        self,
+        client: ClusterClient,
+        partition_source: PartitionSource,
+        start_position: StartPosition,
+        *,
+        isolation_level: int = READ_UNCOMMITTED,
+        membership: MembershipManager | None = None,
+        auto_commit: bool = True,
+        on_disconnect: Callable[[BrokerConnectionError], None] = lambda failure: None,
+    ) -> None:
+
+        self._client = client
+        self._on_disconnect = on_disconnect
+        self._partition_source = partition_source
+        self._start_position = start_position
+        self._isolation_level = isolation_level
+        self._membership = membership
+        self._auto_commit = auto_commit and membership is not None
+        self._assigned: list[TopicPartition] = []
+        self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
+        self._was_connected = False
+        self._pending_commits: dict[TopicPartition, int] = {}
+        # From each partition's latest non-empty fetch: (offset of its last record, next fetch offset).
+        self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
+
+    def poll(self, timeout_s: float) -> list[ConsumerRecord]:
+        """Fetch the next records.
+
+        The caller must have finished processing the previous result. After the first successful poll, connection errors
+        are retried instead of raised.
+
+        Args:
+            timeout_s: Maximum time to wait for records.
+
+        Returns:
+            The records. May be empty even before the timeout expires.
+
+        Raises:
+            ClientError: A non-retriable error occurred, or the initial connection failed.
+        """
+        try:
+            self._update_assignment()
+            self._initialize_positions()
+            results = self._fetch_once(timeout_s)
+            self._was_connected = True
+        except BrokerConnectionError as failure:
+            if not self._was_connected:
+                raise
+            self._on_disconnect(failure)
+            self._client.config.sleep(FETCH_MAX_WAIT_S)
+            return []
+        polled: list[ConsumerRecord] = []
+        for partition, records, next_offset, code in results:
+            if code and code != ErrorCode.OFFSET_OUT_OF_RANGE and not is_retriable(code):
+                raise ResponseError(code)
+            if not code:
+                if records:
+                    self._last_fetch_offsets[partition] = (records[-1].record.offset, next_offset)
+                elif next_offset > self._positions[partition]:
+                    self._pending_commits[partition] = next_offset
+                self._positions[partition] = next_offset
+                polled += records
+        if not polled and any(result.error_code for result in results):
+            self._client.config.sleep(min(timeout_s, ERROR_BACKOFF_S))
+        return polled
+
+    def _fetch_once(self, timeout_s: float) -> list[CompletedFetch]:
+        """Fetch once and reset any positions that are out of range."""
+        if not self._positions:
+            self._client.config.sleep(min(timeout_s, ERROR_BACKOFF_S))
+            return []
+        wait_ms = int(min(timeout_s, FETCH_MAX_WAIT_S) * 1000)
+        results = fetch(self._client, self._positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
+        out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
+        if out_of_range:
+            self._seek(self._look_up_offsets(out_of_range, self._start_position.reset_strategy))
+        return results
+
+    def mark_processed(self, message: ConsumerRecord) -> None:
+        """Mark a record and all earlier records in its partition as ready to commit.
+
+        Args:
+            message: A record returned by the latest `poll`.
+        """
+        last_offset, next_offset = self._last_fetch_offsets[message.partition]
+        offset = message.record.offset
+        # If this is the last fetched record, commit past any transaction markers and compaction gaps that follow it.
+        self._pending_commits[message.partition] = next_offset if offset == last_offset else offset + 1
+
+    def commit(self) -> None:
+        """Commit the processed offsets.
+
+        Raises:
+            ClientError: The commit failed with an error that is not in STALE_COMMIT_ERRORS.
+        """
+        offsets, self._pending_commits = self._pending_commits, {}
+        member = self._membership
+        if member is None or not self._auto_commit or not offsets:
+            return
+        try:
+            commit_offsets(
+                self._client, member.group_id, offsets, member_id=member.member_id, member_epoch=member.member_epoch
+            )
+        except ResponseError as error:
+            if error.code not in STALE_COMMIT_ERRORS:
+                raise
+
+    def close(self) -> None:
+        """Commit the processed offsets and leave the group.
+
+        Raises:
+            ClientError: The commit failed.
+        """
+        try:
+            self.commit()
+        finally:
+            if self._membership is not None:
+                self._membership.leave()
+
+    # --- assignment
+
+    def _update_assignment(self) -> None:
+        member = self._membership
+        if member is None:
+            partitions = self._partition_source.poll_assignment()
+            if partitions is not None:
+                self._assign(partitions)
+        elif member.is_heartbeat_due():
+            self.commit()  # before the heartbeat, which may revoke partitions
+            if member.heartbeat():
+                self._assign(member.assigned_partitions)
+
+    def _assign(self, partitions: Iterable[TopicPartition]) -> None:
+        """Replace the assignment and drop the positions of revoked partitions."""
+        self._assigned = list(partitions)
+        self._positions = {tp: self._positions[tp] for tp in self._assigned if tp in self._positions}
+
+    def _initialize_positions(self) -> None:
+        """Start new partitions at the committed offset or the start position. The next poll retries failed lookups."""
+        added = [tp for tp in self._assigned if tp not in self._positions]
+        if not added:
+            return
+        if self._membership is not None:
+            committed = fetch_committed_offsets(self._client, self._membership.group_id)
+            self._positions.update((tp, committed[tp].offset) for tp in added if tp in committed)
+        uncommitted = [tp for tp in added if tp not in self._positions]
+        if self._start_position.offset is not None:
+            self._seek(dict.fromkeys(uncommitted, self._start_position.offset))
+        else:
+            self._seek(self._look_up_offsets(uncommitted, self._start_position.reset_strategy))
+
+    def _seek(self, positions: dict[TopicPartition, int]) -> None:
+        """Set the fetch positions and queue them for commit.
+
+        The positions are committed even if no record is consumed. Otherwise the partition's next owner would find no
+        committed offset, could start at the log end, and would skip the records produced in the meantime.
+        """
+        self._positions.update(positions)
+        self._pending_commits.update(positions)
+
+    def _look_up_offsets(self, partitions: list[TopicPartition], timestamp: int) -> dict[TopicPartition, int]:
+        """Look up offsets by timestamp, omitting partitions with retriable errors such as no leader."""
+        offsets = {}
+        timestamps = dict.fromkeys(partitions, timestamp)
+        for partition, (error, offset) in list_offsets(
+            self._client, timestamps, isolation_level=self._isolation_level, wait_if_offline=False
+        ).items():
+            if error is not None and not is_retriable(error.code):
+                raise error
+            if offset is not None and error is None:
+                offsets[partition] = offset
+        return offsets
+
+
+def parse_reset_strategy(name: str) -> int:
+    """Parse an offset reset strategy and return the ListOffsets timestamp EARLIEST or LATEST.
+
+    Args:
+        name: Value of `auto.offset.reset`.
+
+    Raises:
+        ClientError: The name is neither "earliest" nor "latest".
+    """
+    if name not in ("earliest", "latest"):
+        raise ClientError(f"Invalid value {name[:80]} for configuration auto.offset.reset: expected earliest or latest")
+    return EARLIEST if name == "earliest" else LATEST

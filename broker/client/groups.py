@@ -1,0 +1,371 @@
+"""Admin operations on consumer groups, for both the classic and the consumer protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.cluster import BrokerNode, TopicPartition
+from odradek.broker.client.errors import (
+    ClientError,
+    ResponseError,
+    UnsupportedApiError,
+    raise_for_error,
+    single_result,
+)
+from odradek.protocol.errors import ErrorCode, ProtocolError
+from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
+from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
+from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
+from odradek.protocol.messages.list_groups import ListGroupsRequest
+from odradek.protocol.messages.offset_commit import (
+    OffsetCommitRequest,
+    OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic,
+)
+from odradek.protocol.messages.offset_delete import (
+    OffsetDeleteRequest,
+    OffsetDeleteRequestPartition,
+    OffsetDeleteRequestTopic,
+)
+from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFetchRequestGroup
+from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
+from odradek.protocol.stored.framing import decode_versioned
+
+CONSUMER_PROTOCOL_TYPE = "consumer"
+SIMPLE_GROUP_PROTOCOL_TYPE = ""
+"""Protocol type of a simple consumer group, which only commits offsets."""
+CLASSIC_GROUP_TYPE = "Classic"
+CONSUMER_MEMBER_TYPE = 1
+"""Member type for the consumer protocol. Classic members have type 0."""
+MAX_OFFSET_FETCH_VERSION = 9
+MAX_OFFSET_COMMIT_VERSION = 9
+"""The last versions that identify topics by name. Later ones need a topic id, which a deleted topic lacks."""
+
+
+class ConsumerGroupListing(NamedTuple):
+    """An entry in a ListGroups response."""
+
+    group_id: str
+    protocol_type: str
+    state: str
+    type: str
+
+
+class MemberDescription(NamedTuple):
+    """A group member and its assignment.
+
+    The epochs and the target assignment exist only in KIP-848 groups. In such a group, `is_upgraded` is True for a
+    member that uses the consumer protocol and False for a classic member. `is_upgraded` is None if the broker does not
+    report the member type.
+    """
+
+    member_id: str
+    instance_id: str
+    client_id: str
+    host: str
+    partitions: list[TopicPartition]
+    epoch: int | None = None
+    target_epoch: int | None = None
+    target_assignment: tuple[TopicPartition, ...] = ()
+    is_upgraded: bool | None = None
+
+
+class ConsumerGroupDescription(NamedTuple):
+    """A consumer group's state, members and coordinator."""
+
+    group_id: str
+    coordinator: BrokerNode
+    type: str
+    state: str
+    assignor: str
+    members: list[MemberDescription]
+    epoch: int | None = None
+    assignment_epoch: int | None = None
+
+
+class OffsetAndMetadata(NamedTuple):
+    """A committed offset. The leader epoch is -1 if none was committed."""
+
+    offset: int
+    leader_epoch: int
+    metadata: str
+
+
+def list_groups(
+    client: ClusterClient,
+    states: Iterable[str] = (),
+    types: Iterable[str] = (),
+    protocol_types: Collection[str] = (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE),
+) -> list[ConsumerGroupListing]:
+    """List the groups on all brokers.
+
+    Args:
+        client: Cluster client.
+        states: Group states to include. Empty means all.
+        types: Group types to include. Empty means all.
+        protocol_types: Protocol types to include. The default selects consumer groups.
+
+    Returns:
+        The groups, sorted by group id.
+
+    Raises:
+        ResponseError: A broker returned an error.
+    """
+    request = ListGroupsRequest(states_filter=list(states), types_filter=list(types))
+    listings = {}
+    for broker in client.fetch_metadata([]).brokers:
+        response = client.request_with_retries(request, broker=broker)
+        raise_for_error(response.error_code)
+        for group in response.groups:
+            if group.protocol_type in protocol_types:
+                listings[group.group_id] = ConsumerGroupListing(
+                    group.group_id,
+                    group.protocol_type,
+                    group.group_state or "Unknown",
+                    group.group_type.title() or CLASSIC_GROUP_TYPE,
+                )
+    return [listings[name] for name in sorted(listings)]
+
+
+def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescription:
+    """Return the description of a consumer group of either protocol.
+
+    Args:
+        client: Cluster client.
+        group_id: The group to describe.
+
+    Raises:
+        ResponseError: The coordinator returned an error, or the group is not a consumer group.
+    """
+    try:
+        group = request_group(client, group_id, ConsumerGroupDescribeRequest(group_ids=[group_id]))
+        return _parse_consumer_group(group, find_coordinator_node(client, group_id))
+    except UnsupportedApiError:
+        pass  # an older broker has classic groups only
+    except ResponseError as error:
+        if error.code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+            raise
+    group = request_group(client, group_id, DescribeGroupsRequest(groups=[group_id]))
+    return _parse_classic_group(group, find_coordinator_node(client, group_id))
+
+
+def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, OffsetAndMetadata]:
+    """Return a group's committed offsets, sorted by partition.
+
+    Args:
+        client: Cluster client.
+        group_id: Group id.
+
+    Raises:
+        ResponseError: The coordinator returned a group-level error.
+    """
+    request = OffsetFetchRequest(
+        group_id=group_id, topics=None, groups=[OffsetFetchRequestGroup(group_id=group_id, topics=None)]
+    )
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE,
+        group_id,
+        request,
+        get_error_codes=lambda response: [_extract_group_offsets(response).error_code],
+        max_version=MAX_OFFSET_FETCH_VERSION,
+    )
+    group_offsets = _extract_group_offsets(response)
+    raise_for_error(group_offsets.error_code)
+    committed = {
+        TopicPartition(topic.name, result.partition_index): OffsetAndMetadata(
+            result.committed_offset, result.committed_leader_epoch, result.metadata or ""
+        )
+        for topic in group_offsets.topics
+        for result in topic.partitions
+        if not result.error_code and result.committed_offset >= 0
+    }
+    return dict(sorted(committed.items()))
+
+
+def commit_offsets(
+    client: ClusterClient,
+    group_id: str,
+    offsets: Mapping[TopicPartition, int],
+    *,
+    member_id: str = "",
+    member_epoch: int = -1,
+) -> None:
+    """Commit offsets for a group.
+
+    Args:
+        client: Cluster client.
+        group_id: Group id.
+        offsets: Next offset to consume, by partition.
+        member_id: Id of the committing member. Empty for a group without members.
+        member_epoch: Epoch of the committing member. -1 for a group without members.
+
+    Raises:
+        ResponseError: The commit failed for at least one partition.
+    """
+    topics: dict[str, OffsetCommitRequestTopic] = {}
+    for (name, index), offset in offsets.items():
+        topic = topics.setdefault(name, OffsetCommitRequestTopic(name=name, partitions=[]))
+        partition_data = OffsetCommitRequestPartition(
+            partition_index=index, committed_offset=offset, committed_metadata=""
+        )
+        topic.partitions.append(partition_data)
+    request = OffsetCommitRequest(
+        group_id=group_id,
+        member_id=member_id,
+        generation_id_or_member_epoch=member_epoch,
+        topics=list(topics.values()),
+    )
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group_id, request, get_error_codes=_partition_error_codes, max_version=MAX_OFFSET_COMMIT_VERSION
+    )
+    for code in _partition_error_codes(response):
+        raise_for_error(code)
+
+
+def delete_offsets(
+    client: ClusterClient, group_id: str, partitions: Iterable[TopicPartition]
+) -> dict[TopicPartition, int]:
+    """Delete committed offsets.
+
+    Args:
+        client: Cluster client.
+        group_id: Group id.
+        partitions: Partitions whose offsets to delete.
+
+    Returns:
+        The error code for each partition, 0 on success.
+
+    Raises:
+        ResponseError: The whole request was rejected.
+    """
+    topics: dict[str, OffsetDeleteRequestTopic] = {}
+    for name, index in partitions:
+        topic = topics.setdefault(name, OffsetDeleteRequestTopic(name=name, partitions=[]))
+        topic.partitions.append(OffsetDeleteRequestPartition(partition_index=index))
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group_id, OffsetDeleteRequest(group_id=group_id, topics=list(topics.values()))
+    )
+    raise_for_error(response.error_code)
+    return {
+        TopicPartition(topic.name, result.partition_index): result.error_code
+        for topic in response.topics
+        for result in topic.partitions
+    }
+
+
+def delete_group(client: ClusterClient, group_id: str) -> None:
+    """Delete an empty group.
+
+    Args:
+        client: Cluster client.
+        group_id: Group id.
+
+    Raises:
+        ResponseError: The coordinator rejected the deletion.
+    """
+    request = DeleteGroupsRequest(groups_names=[group_id])
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE,
+        group_id,
+        request,
+        get_error_codes=lambda response: [result.error_code for result in response.results],
+    )
+    raise_for_error(single_result(response.results).error_code)
+
+
+def find_coordinator_node(client: ClusterClient, group_id: str) -> BrokerNode:
+    """Return the broker that coordinates a group."""
+    node_id = client.find_coordinator(GROUP_KEY_TYPE, group_id)
+    broker = client.fetch_metadata([]).brokers.get(node_id)
+    if broker is None:
+        raise ClientError(f"Broker {node_id}, which coordinates group '{group_id}', is not in the cluster.")
+    return broker
+
+
+def _parse_consumer_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+    members = [
+        MemberDescription(
+            member.member_id,
+            member.instance_id or "",
+            member.client_id,
+            member.client_host,
+            flatten_assignment(member.assignment),
+            member.member_epoch,
+            group.assignment_epoch,
+            tuple(flatten_assignment(member.target_assignment)),
+            None if member.member_type < 0 else member.member_type == CONSUMER_MEMBER_TYPE,
+        )
+        for member in group.members
+    ]
+    return ConsumerGroupDescription(
+        group.group_id,
+        coordinator,
+        "Consumer",
+        group.group_state,
+        group.assignor_name,
+        members,
+        group.group_epoch,
+        group.assignment_epoch,
+    )
+
+
+def _parse_classic_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
+    if group.protocol_type not in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
+        raise ResponseError(
+            ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
+            f"GroupId {group.group_id} is not a consumer group ({group.protocol_type}).",
+        )
+    members = [
+        MemberDescription(
+            member.member_id,
+            member.group_instance_id or "",
+            member.client_id,
+            member.client_host,
+            _decode_classic_assignment(member.member_assignment),
+        )
+        for member in group.members
+    ]
+    return ConsumerGroupDescription(
+        group.group_id, coordinator, CLASSIC_GROUP_TYPE, group.group_state, group.protocol_data, members
+    )
+
+
+def _decode_classic_assignment(data: bytes) -> list[TopicPartition]:
+    """Decode a classic member's assignment. Empty during a rebalance or if it cannot be decoded."""
+    if not data:
+        return []
+    try:
+        assignment, _ = decode_versioned(ConsumerProtocolAssignment, data)
+    except ProtocolError:
+        return []
+    return sorted(
+        TopicPartition(topic.topic, index) for topic in assignment.assigned_partitions for index in topic.partitions
+    )
+
+
+def flatten_assignment(assignment: Any) -> list[TopicPartition]:
+    """Return the sorted partitions of an assignment in a describe response."""
+    return sorted(
+        TopicPartition(topic.topic_name, index) for topic in assignment.topic_partitions for index in topic.partitions
+    )
+
+
+def request_group(client: ClusterClient, group_id: str, request: Any) -> Any:
+    """Send a request about one group to its coordinator, and return the entry in `groups` or raise ResponseError."""
+    response = client.request_from_coordinator(
+        GROUP_KEY_TYPE, group_id, request, get_error_codes=lambda response: [row.error_code for row in response.groups]
+    )
+    group = single_result(response.groups)
+    raise_for_error(group.error_code, group.error_message)
+    return group
+
+
+def _extract_group_offsets(response: Any) -> Any:
+    """Return the single group's result from a batched or unbatched OffsetFetch response."""
+    return single_result(response.groups) if response.groups else response
+
+
+def _partition_error_codes(response: Any) -> list[int]:
+    return [partition.error_code for topic in response.topics for partition in topic.partitions]

@@ -1,0 +1,459 @@
+"""A single-topic producer with batching, pipelining and idempotent retries.
+
+A batch is closed when it is full or on `flush`. Batches are sent in the order in which they were closed, with up to
+`MAX_IN_FLIGHT` requests in flight per broker. Before a retry, the producer waits for all outstanding responses, and
+then resends the failed batches in their original order.
+
+With acks=all, the broker detects duplicates by producer id and sequence number (KIP-98). A batch that fails permanently
+leaves a gap in the sequence numbers. The broker would reject later batches because of the gap, so they are sent under a
+new producer id.
+
+After a restart, a broker may recognise only a producer's last batch, and reject retries of earlier ones as out of
+order. Such a batch counts as delivered once a later one is acknowledged.
+
+Example:
+    with TopicProducer(client, "topic", TopicProducerConfig()) as producer:
+        producer.send(key, value, headers)
+    print(producer.failed_count, producer.first_error)
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import NamedTuple
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import NO_LEADER
+from odradek.broker.client.config import RETRY_BACKOFF_S
+from odradek.broker.client.errors import (
+    BrokerConnectionError,
+    ResponseError,
+    format_error_code,
+    is_retriable,
+    raise_for_error,
+)
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
+from odradek.protocol.messages.produce import (
+    PartitionProduceData,
+    PartitionProduceResponse,
+    ProduceRequest,
+    TopicProduceData,
+)
+from odradek.protocol.records.builder import build_batch, build_key_value_batch
+from odradek.protocol.records.partitioner import partition_for_key
+
+KEY_CACHE_SIZE = 8192
+
+Headers = Sequence[tuple[str, bytes | None]]
+ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
+
+ACKS_ALL = -1
+ACKS_NONE = 0
+MAX_IN_FLIGHT = 5
+"""Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
+RECORD_OVERHEAD_BYTES = 16
+MAX_SEQUENCE = (1 << 31) - 1
+NO_PRODUCER_ID_AND_EPOCH = (-1, -1)
+SEQUENCE_ERRORS = frozenset(
+    {ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
+
+
+_cached_partition_for_key = lru_cache(KEY_CACHE_SIZE)(partition_for_key)
+
+
+class TopicProducerConfig(NamedTuple):
+    """Producer configuration. The defaults follow Kafka, except for the batch size."""
+
+    acks: int = ACKS_ALL
+    codec: int = 0
+    batch_size_bytes: int = 64 << 10
+    max_request_size_bytes: int = 1 << 20
+    """Maximum size of a single record."""
+    retries: int = MAX_SEQUENCE
+    delivery_timeout_s: float = 120.0
+    max_block_s: float = 60.0
+    """Maximum time to wait for the topic to exist."""
+    is_idempotent: bool = True
+    now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+
+
+class ProducerBatch:
+    """Records for one partition that are sent together."""
+
+    __slots__ = (
+        "base_sequence",
+        "deadline_s",
+        "error_code",
+        "error_message",
+        "estimated_size_bytes",
+        "failed_attempts",
+        "may_be_appended",
+        "partition",
+        "records",
+        "send_order",
+        "timestamp_ms",
+    )
+
+    def __init__(self, partition: int, timestamp_ms: int, deadline_s: float) -> None:
+        self.partition = partition
+        self.timestamp_ms = timestamp_ms
+        self.deadline_s = deadline_s
+        self.records: list[ProducerRecord] = []
+        self.estimated_size_bytes = 0
+        self.send_order = (0, 0)  # (batch number, index of this part's first record if the batch was split)
+        self.base_sequence = -1
+        self.failed_attempts = 0
+        self.may_be_appended = False  # a response was lost under the current producer id
+        self.error_code = 0
+        self.error_message = ""
+
+    def split(self) -> list[ProducerBatch]:
+        """Split the batch in half after the broker rejected it as too large."""
+        middle = len(self.records) // 2
+        parts = []
+        for start, records in ((0, self.records[:middle]), (middle, self.records[middle:])):
+            part = ProducerBatch(self.partition, self.timestamp_ms, self.deadline_s)
+            part.records = records
+            part.send_order = (self.send_order[0], self.send_order[1] + start)
+            part.base_sequence = (
+                self.base_sequence if self.base_sequence < 0 else _increment_sequence(self.base_sequence, start)
+            )
+            parts.append(part)
+        return parts
+
+    def encode(self, id_and_epoch: tuple[int, int], codec: int) -> bytes | bytearray:
+        """Serialize the records as a record batch."""
+        producer_id, epoch = id_and_epoch
+        if not codec and not any(record[2] for record in self.records):
+            return build_key_value_batch(
+                self.records,
+                timestamp=self.timestamp_ms,
+                producer_id=producer_id,
+                producer_epoch=epoch,
+                base_sequence=self.base_sequence,
+            )
+        return build_batch(
+            self.records,
+            timestamp=self.timestamp_ms,
+            codec=codec,
+            producer_id=producer_id,
+            producer_epoch=epoch,
+            base_sequence=self.base_sequence,
+        )
+
+
+def _error_message(result: PartitionProduceResponse) -> str:
+    """Join the batch error message and the first record error message, if present."""
+    messages = [result.error_message, *(error.batch_index_error_message for error in result.record_errors[:1])]
+    return ": ".join(text for text in messages if text)
+
+
+def _increment_sequence(sequence: int, count: int) -> int:
+    return (sequence + count) & MAX_SEQUENCE
+
+
+class TopicProducer:
+    """Sends records to one topic. Not thread-safe.
+
+    The constructor blocks until topic metadata is available.
+
+    Args:
+        client: Cluster client.
+        topic: Topic name. The broker may auto-create the topic.
+        config: Producer configuration.
+
+    Raises:
+        ResponseError: The topic is unavailable, or no producer id could be allocated.
+        BrokerConnectionError: The cluster is unreachable.
+    """
+
+    def __init__(self, client: ClusterClient, topic: str, config: TopicProducerConfig) -> None:
+
+        self._client = client
+        self._topic = topic
+        self._config = config
+        self._is_idempotent = config.is_idempotent and config.acks == ACKS_ALL
+        self.sent_count = 0  # records delivered
+        self.failed_count = 0  # records that failed permanently
+        self.first_error = ""
+        self._topic_id = bytes(16)
+        self._leaders: dict[int, int] = {}
+        self._refresh_leaders()
+        self._partition_count = len(self._leaders)
+        self._sticky_partition = int.from_bytes(os.urandom(4), "big") % self._partition_count
+        self._open_batches: dict[int, ProducerBatch] = {}  # by partition
+        self._ready_batches: deque[ProducerBatch] = deque()  # closed but not yet sent, in send order
+        self._in_flight: dict[int, deque[list[ProducerBatch]]] = {}  # by leader, oldest request first
+        self._retry_batches: list[ProducerBatch] = []
+        self._closed_batch_count = 0
+        self._next_sequence: dict[int, int] = {}  # by partition
+        self._has_sequence_gap = False  # set when a batch fails permanently
+        self._producer_id_and_epoch = self._init_producer_id() if self._is_idempotent else NO_PRODUCER_ID_AND_EPOCH
+
+    def __enter__(self) -> TopicProducer:
+        return self
+
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        if exc_type is None:
+            self.flush()
+
+    def send(self, key: bytes | None, value: bytes | None, headers: Headers | None = None) -> None:
+        """Buffer a record until its batch is full or `flush` is called. May block on the network.
+
+        Args:
+            key: Record key. Records without a key go to the same partition until its batch is closed.
+            value: Record value. None is a tombstone.
+            headers: (name, value) pairs, or None.
+        """
+        size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
+        if headers:
+            size += sum(len(name) + len(content or b"") + 4 for name, content in headers)
+        if size > self._config.max_request_size_bytes:
+            self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size")
+            return
+        partition = self._sticky_partition if key is None else _cached_partition_for_key(key, self._partition_count)
+        batch = self._open_batches.get(partition)
+        if batch is not None and batch.estimated_size_bytes + size > self._config.batch_size_bytes:
+            self._close_batch(batch)
+            self._send_ready_batches()
+            if key is None:
+                partition = self._sticky_partition
+            batch = self._open_batches.get(partition)
+        if batch is None:
+            deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
+            batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
+        batch.records.append((key, value, headers))
+        batch.estimated_size_bytes += size
+
+    def flush(self) -> None:
+        """Send all buffered records and block until each is delivered or has failed permanently."""
+        for batch in list(self._open_batches.values()):
+            self._close_batch(batch)
+        self._send_ready_batches()
+        while any(self._in_flight.values()) or self._retry_batches or self._ready_batches:
+            self._receive_all()
+            self._requeue_retries()
+            self._send_ready_batches()
+
+    # --- requests
+
+    def _close_batch(self, batch: ProducerBatch) -> None:
+        del self._open_batches[batch.partition]
+        self._closed_batch_count += 1
+        batch.send_order = (self._closed_batch_count, 0)
+        if self._is_idempotent:
+            self._assign_sequence(batch)
+        self._ready_batches.append(batch)
+        if batch.partition == self._sticky_partition:
+            self._sticky_partition = (self._sticky_partition + 1) % self._partition_count
+
+    def _assign_sequence(self, batch: ProducerBatch) -> None:
+        batch.base_sequence = self._next_sequence.get(batch.partition, 0)
+        self._next_sequence[batch.partition] = _increment_sequence(batch.base_sequence, len(batch.records))
+
+    def _send_ready_batches(self) -> None:
+        """Send all ready batches, waiting for responses when the in-flight limit is reached."""
+        while self._ready_batches:
+            by_leader: dict[int, dict[int, ProducerBatch]] = {}
+            deferred: deque[ProducerBatch] = deque()
+            for batch in self._ready_batches:
+                leader = self._leaders.get(batch.partition, NO_LEADER)
+                if leader == NO_LEADER:
+                    batch.error_code = ErrorCode.LEADER_NOT_AVAILABLE
+                    self._retry_batches.append(batch)
+                elif batch.partition in by_leader.setdefault(leader, {}):
+                    deferred.append(batch)  # at most one batch per partition in a request
+                else:
+                    by_leader[leader][batch.partition] = batch
+            self._ready_batches = deferred
+            for leader, batches in by_leader.items():
+                self._send_to(leader, list(batches.values()))
+            self._requeue_retries()
+
+    def _send_to(self, leader: int, batches: list[ProducerBatch]) -> None:
+        in_flight = self._in_flight.setdefault(leader, deque())
+        while len(in_flight) >= MAX_IN_FLIGHT:
+            self._receive(leader)
+        if self._retry_batches:
+            self._retry_batches += batches  # queue after the pending retries to preserve ordering
+            return
+        partition_data = [
+            PartitionProduceData(
+                index=batch.partition, records=batch.encode(self._producer_id_and_epoch, self._config.codec)
+            )
+            for batch in batches
+        ]
+        request = ProduceRequest(
+            acks=self._config.acks,
+            timeout_ms=int(self._client.config.request_timeout_s * 1000),
+            topic_data=[TopicProduceData(name=self._topic, topic_id=self._topic_id, partition_data=partition_data)],
+        )
+        expect_response = self._config.acks != ACKS_NONE
+        try:
+            self._client.connection(leader).send(request, expect_response=expect_response)
+        except BrokerConnectionError as failure:
+            in_flight.append(batches)
+            self._handle_disconnect(leader, failure)
+            return
+        if expect_response:
+            in_flight.append(batches)
+        else:
+            self._complete_batches(batches)
+
+    # --- responses
+
+    def _receive_all(self) -> None:
+        for leader, in_flight in self._in_flight.items():
+            while in_flight:
+                self._receive(leader)
+
+    def _receive(self, leader: int) -> None:
+        """Handle the response to a broker's oldest in-flight request."""
+        try:
+            response = self._client.connection(leader).receive()
+        except BrokerConnectionError as failure:
+            self._handle_disconnect(leader, failure)
+            return
+        batches = {batch.partition: batch for batch in self._in_flight[leader].popleft()}
+        for topic in response.responses:
+            for result in topic.partition_responses:
+                batch = batches.pop(result.index, None)
+                if batch is None:
+                    continue
+                batch.error_code, batch.error_message = result.error_code, _error_message(result)
+                if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
+                    self._complete_batches([*self._take_appended_retries(batch), batch])
+                else:
+                    self._handle_batch_error(batch)
+        for batch in batches.values():
+            batch.error_code, batch.error_message = (
+                ErrorCode.UNKNOWN_SERVER_ERROR,
+                "Partition missing from the Produce response.",
+            )
+            self._fail_batch(batch)
+
+    def _take_appended_retries(self, acknowledged: ProducerBatch) -> list[ProducerBatch]:
+        """Remove and return the retries that the broker must have appended before an acknowledged batch."""
+        appended = [
+            batch
+            for batch in self._retry_batches
+            if batch.partition == acknowledged.partition
+            and batch.send_order < acknowledged.send_order
+            and batch.may_be_appended
+            and batch.error_code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+        ]
+        self._retry_batches = [batch for batch in self._retry_batches if batch not in appended]
+        return appended
+
+    def _handle_disconnect(self, leader: int, failure: BrokerConnectionError) -> None:
+        """Retry or fail every batch that was in flight on a failed connection."""
+        self._client.disconnect(leader)
+        in_flight = self._in_flight[leader]
+        for batches in in_flight:
+            for batch in batches:
+                batch.error_code, batch.error_message = ErrorCode.NETWORK_EXCEPTION, failure.message
+                batch.may_be_appended = True
+                self._handle_batch_error(batch)
+        in_flight.clear()
+
+    def _handle_batch_error(self, batch: ProducerBatch) -> None:
+        """Split, retry or fail a batch, depending on its error. A denial ends the producer."""
+        if batch.error_code in (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.CLUSTER_AUTHORIZATION_FAILED):
+            raise ResponseError(batch.error_code, f"Topic {self._topic}: {format_error_code(batch.error_code)}")
+        batch.failed_attempts += 1
+        is_too_large = batch.error_code in (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE)
+        can_retry = is_retriable(batch.error_code) or (self._is_idempotent and batch.error_code in SEQUENCE_ERRORS)
+        if is_too_large and len(batch.records) > 1:
+            self._retry_batches += batch.split()
+        elif can_retry and batch.failed_attempts <= self._config.retries:
+            self._retry_batches.append(batch)
+        else:
+            self._fail_batch(batch)
+
+    def _complete_batches(self, batches: Iterable[ProducerBatch]) -> None:
+        self.sent_count += sum(len(batch.records) for batch in batches)
+
+    def _fail_batch(self, batch: ProducerBatch) -> None:
+        self._has_sequence_gap = self._is_idempotent
+        self._count_failed_records(len(batch.records), batch.error_message or format_error_code(batch.error_code))
+
+    def _count_failed_records(self, count: int, reason: str) -> None:
+        self.failed_count += count
+        self.first_error = self.first_error or reason
+
+    # --- retries
+
+    def _requeue_retries(self) -> None:
+        """Move the batches that await a retry back to the ready queue, in their original order.
+
+        Waits for all outstanding responses first, and fails the batches whose delivery timeout has expired. If the
+        sequence numbers have a gap, switches to a new producer id.
+        """
+        if not self._retry_batches and not self._has_sequence_gap:
+            return
+        self._receive_all()
+        retries = sorted(self._retry_batches, key=lambda batch: batch.send_order)
+        self._retry_batches = []
+        now_s = self._client.config.now_s()
+        for batch in retries:
+            if batch.deadline_s <= now_s:
+                self._fail_batch(batch)
+        retries = [batch for batch in retries if batch.deadline_s > now_s]
+        can_skip_backoff = not any(batch.error_code for batch in retries)
+        first_by_partition: dict[int, ProducerBatch] = {}
+        for batch in retries:
+            first_by_partition.setdefault(batch.partition, batch)
+        self._ready_batches = deque(sorted([*retries, *self._ready_batches], key=lambda batch: batch.send_order))
+        if retries and not can_skip_backoff:
+            self._client.config.sleep(RETRY_BACKOFF_S)
+            # Tolerate a broker restart until the delivery timeout expires.
+            with suppress(BrokerConnectionError):
+                self._refresh_leaders()
+        for batch in retries:
+            if batch.error_code == ErrorCode.NETWORK_EXCEPTION:  # it may yet be acknowledged as a duplicate
+                first_by_partition.pop(batch.partition, None)
+        if self._has_sequence_gap or any(batch.error_code in SEQUENCE_ERRORS for batch in first_by_partition.values()):
+            self._reset_producer_id()
+
+    def _reset_producer_id(self) -> None:
+        """Obtain a new producer id and reassign sequence numbers to the remaining batches."""
+        self._has_sequence_gap = False
+        self._producer_id_and_epoch = self._init_producer_id()
+        self._next_sequence = {}
+        for batch in self._ready_batches:
+            batch.may_be_appended = False
+            self._assign_sequence(batch)
+
+    def _init_producer_id(self) -> tuple[int, int]:
+        response = self._client.request_with_retries(
+            InitProducerIdRequest(transactional_id=None, transaction_timeout_ms=-1)
+        )
+        if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # Write on any topic would have sufficed
+            message = f"No permission to write to topic {self._topic}. (CLUSTER_AUTHORIZATION_FAILED)"
+            raise ResponseError(response.error_code, message)
+        raise_for_error(response.error_code)
+        return response.producer_id, response.producer_epoch
+
+    def _refresh_leaders(self) -> None:
+        """Fetch the partition leaders, waiting up to `max_block_s` for the topic to exist."""
+        backoff = self._client.new_backoff(self._config.max_block_s)
+        while True:
+            cluster = self._client.fetch_metadata([self._topic], allow_auto_create=True)
+            topic_metadata = cluster.topics.get(self._topic)
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_metadata is None else topic_metadata.error_code
+            if topic_metadata is not None and not code and topic_metadata.partitions:
+                break
+            if not is_retriable(code) or not backoff.can_retry():
+                raise ResponseError(code, f"Topic {self._topic}: {format_error_code(code)}")
+            backoff.sleep()
+        self._topic_id = topic_metadata.topic_id
+        self._leaders = {
+            partition.partition: cluster.leader(partition) for partition in cluster.partitions_for_topic(self._topic)
+        }

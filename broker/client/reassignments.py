@@ -1,0 +1,161 @@
+"""Admin operations for partition reassignments and log directory moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import format_error_code, raise_for_error
+from odradek.protocol.messages.alter_partition_reassignments import (
+    AlterPartitionReassignmentsRequest,
+    ReassignablePartition,
+    ReassignableTopic,
+)
+from odradek.protocol.messages.alter_replica_log_dirs import (
+    AlterReplicaLogDir,
+    AlterReplicaLogDirsRequest,
+    AlterReplicaLogDirTopic,
+)
+from odradek.protocol.messages.describe_log_dirs import DescribableLogDirTopic, DescribeLogDirsRequest
+from odradek.protocol.messages.list_partition_reassignments import (
+    ListPartitionReassignmentsRequest,
+    ListPartitionReassignmentsTopics,
+    OngoingPartitionReassignment,
+)
+
+OngoingReassignments = dict[TopicPartition, OngoingPartitionReassignment]
+
+
+def list_partition_reassignments(
+    client: ClusterClient, partitions: Iterable[TopicPartition] | None = None
+) -> OngoingReassignments:
+    """Return the inter-broker reassignments in progress.
+
+    Args:
+        client: Cluster client.
+        partitions: Partitions to query. None means all.
+
+    Raises:
+        ResponseError: The controller rejected the request.
+    """
+    topics: dict[str, ListPartitionReassignmentsTopics] = {}
+    for name, index in partitions or ():
+        topic = topics.setdefault(name, ListPartitionReassignmentsTopics(name=name, partition_indexes=[]))
+        topic.partition_indexes.append(index)
+    request = ListPartitionReassignmentsRequest(topics=None if partitions is None else list(topics.values()))
+    response = client.request_with_retries(request, broker=client.find_controller())
+    raise_for_error(response.error_code, response.error_message)
+    return {
+        TopicPartition(topic.name, result.partition_index): result
+        for topic in response.topics
+        for result in topic.partitions
+    }
+
+
+def alter_partition_reassignments(
+    client: ClusterClient, replicas: Mapping[TopicPartition, list[int] | None], *, allow_replication_factor_change: bool
+) -> dict[TopicPartition, str]:
+    """Start or cancel partition reassignments.
+
+    Args:
+        client: Cluster client.
+        replicas: Target broker ids by partition. None cancels the partition's reassignment.
+        allow_replication_factor_change: Whether the number of replicas may change.
+
+    Returns:
+        An error message for each rejected partition.
+
+    Raises:
+        ResponseError: The whole request was rejected.
+    """
+    topics: dict[str, ReassignableTopic] = {}
+    for partition, brokers in sorted(replicas.items()):
+        topic = topics.setdefault(partition.topic, ReassignableTopic(name=partition.topic))
+        topic.partitions.append(ReassignablePartition(partition_index=partition.partition, replicas=brokers))
+    request = AlterPartitionReassignmentsRequest(
+        topics=list(topics.values()), allow_replication_factor_change=allow_replication_factor_change
+    )
+    response = client.request_with_retries(request, broker=client.find_controller())
+    raise_for_error(response.error_code, response.error_message)
+    return {
+        TopicPartition(topic.name, result.partition_index): result.error_message or format_error_code(result.error_code)
+        for topic in response.responses
+        for result in topic.partitions
+        if result.error_code
+    }
+
+
+class ReplicaLogDirInfo(NamedTuple):
+    """The log directories of a replica's current log and future log. None if there is no such log."""
+
+    current: str | None = None
+    future: str | None = None
+
+
+def describe_replica_log_dirs(
+    client: ClusterClient, broker: int, partitions: Iterable[TopicPartition]
+) -> dict[TopicPartition, ReplicaLogDirInfo]:
+    """Locate replicas in a broker's online log directories.
+
+    Args:
+        client: Cluster client.
+        broker: Broker id.
+        partitions: Partitions to locate.
+
+    Returns:
+        An entry for every requested partition.
+
+    Raises:
+        ResponseError: The broker rejected the request.
+    """
+    topics: dict[str, DescribableLogDirTopic] = {}
+    dir_infos: dict[TopicPartition, ReplicaLogDirInfo] = {}
+    for partition in partitions:
+        dir_infos[partition] = ReplicaLogDirInfo()
+        topics.setdefault(partition.topic, DescribableLogDirTopic(topic=partition.topic)).partitions.append(
+            partition.partition
+        )
+    response = client.request_with_retries(DescribeLogDirsRequest(topics=list(topics.values())), broker=broker)
+    raise_for_error(response.error_code)
+    for result in response.results:
+        for topic in result.topics:
+            for replica in topic.partitions:
+                partition = TopicPartition(topic.name, replica.partition_index)
+                dir_info = dir_infos.get(partition, ReplicaLogDirInfo())
+                dir_infos[partition] = (
+                    dir_info._replace(future=result.log_dir)
+                    if replica.is_future_key
+                    else dir_info._replace(current=result.log_dir)
+                )
+    return dir_infos
+
+
+def alter_replica_log_dirs(
+    client: ClusterClient, broker: int, destinations: Mapping[TopicPartition, str]
+) -> dict[TopicPartition, int]:
+    """Start log directory moves on a broker.
+
+    Args:
+        client: Cluster client.
+        broker: Broker id.
+        destinations: Target directory by partition. Passing a partition's current log directory cancels its move.
+
+    Returns:
+        The error code for each partition, 0 on success.
+    """
+    dirs: dict[str, AlterReplicaLogDir] = {}
+    for partition, path in destinations.items():
+        topics = dirs.setdefault(path, AlterReplicaLogDir(path=path)).topics
+        topic = next((topic for topic in topics if topic.name == partition.topic), None)
+        if topic is None:
+            topic = AlterReplicaLogDirTopic(name=partition.topic)
+            topics.append(topic)
+        topic.partitions.append(partition.partition)
+    response = client.request(AlterReplicaLogDirsRequest(dirs=list(dirs.values())), broker=broker)
+    return {
+        TopicPartition(topic.topic_name, result.partition_index): result.error_code
+        for topic in response.results
+        for result in topic.partitions
+    }

@@ -1,0 +1,172 @@
+"""TLS and SASL settings from Java client properties, and the client's side of OAUTHBEARER.
+
+A setting that selects Java code which has no equivalent here is an error, so a client never connects with less security
+than was configured. Only secured connections import this module.
+"""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from functools import partial
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError, URLError
+from urllib.parse import quote_plus, urlencode, urlsplit
+
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import AuthenticationError, ClientError
+from odradek.broker.security import jaas
+from odradek.broker.security.errors import describe_error
+from odradek.broker.security.jaas import LOGIN_MODULES
+from odradek.broker.security.keystores import InvalidSslConfig
+from odradek.broker.security.sasl_client import SaslExchange, SaslLogin, password_login
+from odradek.broker.security.tls import TlsContext, create_client_context
+
+SECURITY_PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
+OAUTH_PACKAGE = "org.apache.kafka.common.security.oauthbearer"
+JAVA_SETTINGS = {
+    "sasl.client.callback.handler.class": (),
+    "sasl.login.class": (),
+    "sasl.login.callback.handler.class": (
+        f"{OAUTH_PACKAGE}.OAuthBearerLoginCallbackHandler",
+        f"{OAUTH_PACKAGE}.secured.OAuthBearerLoginCallbackHandler",
+    ),
+    "sasl.oauthbearer.jwt.retriever.class": tuple(
+        f"{OAUTH_PACKAGE}.{kind}JwtRetriever" for kind in ("Default", "File", "ClientCredentials")
+    ),
+    "sasl.oauthbearer.assertion.file": (),
+    "sasl.oauthbearer.assertion.private.key.file": (),
+}
+"""Settings that select Java code, and the values that select what this module does anyway."""
+TOKEN_ENDPOINT_KEY = "sasl.oauthbearer.token.endpoint.url"
+EXTENSION_PREFIX = "extension_"
+MAX_TOKEN_BYTES = 1 << 20
+
+
+def with_security(config: ClientConfig, properties: Mapping[str, str]) -> ClientConfig:
+    """Return a configuration with the TLS and SASL settings of Java client properties. Reads the keystores.
+
+    Args:
+        config: The other settings.
+        properties: Client properties.
+
+    Raises:
+        ClientError: A security setting is invalid or not supported.
+    """
+    properties = {name: value.strip() for name, value in properties.items()}
+    protocol = properties.get("security.protocol", "PLAINTEXT").upper()
+    if protocol not in SECURITY_PROTOCOLS:
+        raise ClientError(f"Invalid security.protocol {protocol[:80]!r}: expected {', '.join(SECURITY_PROTOCOLS)}")
+    return config._replace(
+        ssl_context=_create_context(properties) if protocol.endswith("SSL") else None,
+        sasl=_parse_login(properties, config.request_timeout_s) if protocol.startswith("SASL") else None,
+    )
+
+
+def _create_context(settings: Mapping[str, str]) -> TlsContext:
+    try:
+        return create_client_context(settings)
+    except InvalidSslConfig as error:
+        raise ClientError(str(error)) from error
+
+
+def _parse_login(properties: Mapping[str, str], timeout_s: float) -> SaslLogin:
+    mechanism = properties.get("sasl.mechanism", "GSSAPI")
+    if mechanism not in LOGIN_MODULES:
+        raise ClientError(f"sasl.mechanism={mechanism[:80]} is not supported; use one of {', '.join(LOGIN_MODULES)}")
+    for key, supported in JAVA_SETTINGS.items():
+        if properties.get(key) and properties[key] not in supported:
+            raise ClientError(f"{key}={properties[key]} is not supported")
+    if not properties.get("sasl.jaas.config"):
+        raise ClientError(f"sasl.mechanism={mechanism} needs sasl.jaas.config")
+    try:
+        login_module, options = jaas.parse_jaas_config(properties["sasl.jaas.config"])
+    except jaas.JaasError as error:
+        raise ClientError(f"Invalid sasl.jaas.config: {error}") from error
+    if mechanism == "OAUTHBEARER" and login_module == LOGIN_MODULES[mechanism]:
+        return SaslLogin(mechanism, partial(_oauthbearer, _parse_token_source(properties, options, timeout_s), options))
+    # As in Java, the PLAIN and SCRAM modules are interchangeable: both only supply a name and a password.
+    if mechanism == "OAUTHBEARER" or login_module not in (jaas.PLAIN_LOGIN_MODULE, jaas.SCRAM_LOGIN_MODULE):
+        raise ClientError(f"sasl.mechanism={mechanism} needs {LOGIN_MODULES[mechanism]} in sasl.jaas.config")
+    if options.get("tokenauth", "").lower() == "true":
+        raise ClientError("Delegation tokens (tokenauth in sasl.jaas.config) are not supported")
+    if not options.get("username") or not options.get("password"):
+        raise ClientError("sasl.jaas.config needs the options username and password")
+    return password_login(mechanism, options["username"], options["password"])
+
+
+def _oauthbearer(get_token: Callable[[], str], options: Mapping[str, str]) -> SaslExchange:
+    extensions = "".join(
+        f"{name.removeprefix(EXTENSION_PREFIX)}={value}\1"
+        for name, value in options.items()
+        if name.startswith(EXTENSION_PREFIX)
+    )
+    error_report = yield f"n,,\1auth=Bearer {get_token()}\1{extensions}\1".encode()
+    if error_report:
+        yield b"\1"  # acknowledges the report, after which the broker fails the login (RFC 7628)
+        raise AuthenticationError("The broker rejected the OAUTHBEARER token")
+
+
+# --- access tokens
+
+
+def _parse_token_source(
+    properties: Mapping[str, str], options: Mapping[str, str], timeout_s: float
+) -> Callable[[], str]:
+    """Return a function that obtains a current token. Every login calls it, so that expired tokens are replaced."""
+    url = properties.get(TOKEN_ENDPOINT_KEY, "")
+    if url.startswith("file:"):
+        return partial(_read_token, Path(urllib.request.url2pathname(urlsplit(url).path)))
+    if not url.startswith(("http://", "https://")):
+        raise ClientError(f"sasl.mechanism=OAUTHBEARER needs a file:, http: or https: URL in {TOKEN_ENDPOINT_KEY}")
+    prefix = "sasl.oauthbearer.client.credentials.client"
+    client_id = properties.get(f"{prefix}.id") or options.get("clientId")
+    secret = properties.get(f"{prefix}.secret") or options.get("clientSecret")
+    if not client_id or not secret:
+        raise ClientError(f"{TOKEN_ENDPOINT_KEY} needs {prefix}.id and {prefix}.secret")
+    if properties.get("sasl.oauthbearer.header.urlencode", "").lower() == "true":
+        client_id, secret = quote_plus(client_id), quote_plus(secret)
+    headers = {
+        "Authorization": f"Basic {b64encode(f'{client_id}:{secret}'.encode()).decode()}",
+        "Accept": "application/json",
+    }
+    scope = properties.get("sasl.oauthbearer.scope") or options.get("scope")
+    form = urlencode({"grant_type": "client_credentials", **({"scope": scope} if scope else {})}).encode()
+    # As in Java, the endpoint's ssl.* settings are JAAS options, not the client properties of the same names.
+    opener = urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=_create_context(options)))
+    return lambda: _request_token(opener, urllib.request.Request(url, form, headers), timeout_s)
+
+
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """Treats a redirect as an error, because following it would send the client secret to another address."""
+
+    def redirect_request(self, *_: Any) -> None:
+        return None
+
+
+def _read_token(path: Path) -> str:
+    try:
+        with path.open(encoding="ascii", errors="replace") as file:
+            return file.read(MAX_TOKEN_BYTES).strip()
+    except OSError as error:
+        raise AuthenticationError(f"Cannot read the token file {path}: {describe_error(error)}") from error
+
+
+def _request_token(opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float) -> str:
+    """Obtain a token with the OAuth client credentials grant."""
+    try:
+        with opener.open(request, timeout=timeout_s) as response:
+            return str(json.loads(response.read(MAX_TOKEN_BYTES))["access_token"])
+    except HTTPError as error:
+        error.close()
+        reason = f"HTTP status {error.code}"
+    except OSError as error:
+        cause = error.reason if isinstance(error, URLError) else error
+        reason = describe_error(cause) if isinstance(cause, OSError) else str(cause)
+    except (HTTPException, ValueError, LookupError, TypeError):
+        reason = "the response has no access_token"
+    raise AuthenticationError(f"Cannot obtain a token from {TOKEN_ENDPOINT_KEY}: {reason}")

@@ -1,0 +1,294 @@
+"""Checkpoints, which move committed records from the write-ahead log (WAL) to the remote tier.
+
+One round has these steps:
+
+1. Note the committed sequence. Every WAL entry up to it is then below the log end offset of its partition.
+2. Capture the end offset and the state of each changed partition together, so that they describe the same records.
+3. Wait until those end offsets are committed, or the catalog could get records that a successor must not serve.
+4. Upload the new records as slices. Those of very busy partitions stay in their WAL objects, as linked slices.
+5. In one transaction, register the slices, store the states and trim the WAL through the noted sequence.
+
+Rounds for a planned move run concurrently with the periodic one, and never trim. If two rounds have captured the same
+partition, the first to commit wins. The other one omits the partition, and is repeated if it had captured more. A
+move therefore waits for a periodic round that consists mostly of its own records, instead of uploading them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple, Protocol
+
+from odradek.broker.cluster.catalog.packs import Slice, UploadedPacks, link_slice, plan_slices, upload_slices
+from odradek.broker.cluster.context import ClusterContext, OwnedPartition
+from odradek.broker.cluster.database import PartitionCheckpoint
+from odradek.broker.cluster.errors import PreconditionFailed
+from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
+from odradek.storage.log.cluster_state import encode_state, get_progress
+from odradek.storage.log.upload import StoredChunk
+from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
+
+logger: Final = logging.getLogger(__name__)
+
+MIN_BACKOFF_S: Final = 0.1
+MAX_BACKOFF_S: Final = 5.0
+
+
+class CheckpointedWal(Protocol):
+    """The part of WriteAheadLog that checkpoints use."""
+
+    on_checkpoint_due: Callable[[], None]
+
+    @property
+    def committed_sequence(self) -> int:
+        """The sequence of the last committed row."""
+
+    async def wait_committed(self, partition: Partition, end_offset: int) -> None:
+        """Wait until a partition's records below an offset are committed, or raise PartitionError."""
+
+    def end_entry(self, partition: Partition) -> None:
+        """Put a partition's next batch into a new entry."""
+
+    def get_stored_chunks(self, partition: Partition, checkpoint_offset: int) -> Sequence[StoredChunk]:
+        """Return the committed entries above a partition's checkpoint that a slice may link to."""
+
+    def on_trimmed(self, sequence: int) -> None:
+        """Record that the rows through a sequence have been deleted."""
+
+
+class _Capture(NamedTuple):
+    owned: OwnedPartition
+    start_offset: int
+    progress: tuple[int, int]
+    checkpoint: PartitionCheckpoint
+    slices: list[Slice]
+
+    @property
+    def record_count(self) -> int:
+        return self.checkpoint.offset - self.start_offset
+
+
+class Checkpointer:
+    """Checkpoints the owned partitions periodically, when the WAL has grown, and on demand.
+
+    Failures of the object store are retried without limit. A damaged or unreadable local segment fails a task of
+    `context.tasks`, which ends the writer; its successors replay the records from the WAL.
+
+    Args:
+        context: The shared state. A partition may enter `owned` only after its replay has completed.
+        wal: This writer's WAL. Its `on_checkpoint_due` is set.
+
+    Attributes:
+        delete_old_segments: Applies local retention to a partition after its checkpoint, if set.
+        duration_seconds: The duration of each committed round.
+        failure_count: Rounds that failed and were retried.
+        uploaded_bytes: The size of the registered packs.
+        last_error: Why the latest round failed, or None if it succeeded.
+    """
+
+    def __init__(self, context: ClusterContext, wal: CheckpointedWal) -> None:
+        self._context = context
+        self._wal = wal
+        self._is_due = asyncio.Event()
+        self._commit_lock = asyncio.Lock()
+        self._tasks = context.tasks.create_child()
+        self._periodic_captures: list[_Capture] = []  # of the round in progress
+        self._periodic_round_ended = asyncio.Event()
+        self._trimmed_sequence = 0
+        self._completed_s = time.monotonic()
+        self._evictable: set[Partition] = set()
+        self._has_evictable = asyncio.Event()
+        self.delete_old_segments: Callable[[Partition], Awaitable[object]] | None = None
+        self.duration_seconds = Histogram()
+        self.failure_count = 0
+        self.uploaded_bytes = 0
+        self.last_error: str | None = None
+        wal.on_checkpoint_due = self.request
+
+    @property
+    def age_s(self) -> float:
+        """The time since a checkpoint of all partitions last succeeded or found nothing to do."""
+        return time.monotonic() - self._completed_s
+
+    def start(self) -> None:
+        """Start the periodic checkpoints."""
+        self._tasks.spawn("checkpoints", self._run_periodically())
+        self._tasks.spawn("eviction", self._evict())
+
+    async def close(self) -> None:
+        """Cancel all rounds. The outcome of a commit in progress stays unknown, so the writer must end."""
+        await self._tasks.close()
+
+    def request(self) -> None:
+        """Start a checkpoint of all partitions soon. Call after opening partitions that have other source writers."""
+        self._is_due.set()
+
+    def free_space(self) -> None:
+        """Start a checkpoint, and apply local retention to all partitions, including the idle ones."""
+        self.request()
+        self._evictable.update(owned.partition for owned in self._context.owned.values())
+        self._has_evictable.set()
+
+    async def checkpoint(self, partitions: Collection[OwnedPartition]) -> None:
+        """Return when the records appended so far are checkpointed. If the caller is cancelled, the work continues.
+
+        Args:
+            partitions: Owned partitions. Those that are deleted or released meanwhile are skipped.
+
+        Raises:
+            WriterFenced: The writer is fenced.
+            StorageError: A local log is damaged or has failed.
+        """
+        await asyncio.shield(self._tasks.spawn("checkpoint", self._run_on_demand(list(partitions))))
+
+    async def _run_on_demand(self, subset: list[OwnedPartition]) -> None:
+        members = set(subset)
+        for _ in range(2):  # the next periodic round may begin immediately, with all the remaining records
+            own_count = sum(capture.record_count for capture in self._periodic_captures if capture.owned in members)
+            if 2 * own_count > sum(capture.record_count for capture in self._periodic_captures):
+                self._periodic_round_ended.clear()
+                await self._periodic_round_ended.wait()
+        await self._run_until_complete(subset)
+
+    async def _run_periodically(self) -> None:
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._context.config.checkpoint_interval_ms / 1000):
+                    await self._is_due.wait()
+            await self._run_until_complete(None)
+            self._completed_s = time.monotonic()
+
+    async def _evict(self) -> None:
+        """Apply local retention, which would otherwise let a busy cache grow until the next periodic check."""
+        time_slice = TimeSlice()
+        while True:
+            await self._has_evictable.wait()
+            self._has_evictable.clear()
+            while self._evictable and self.delete_old_segments is not None:
+                await self.delete_old_segments(self._evictable.pop())
+                if time_slice.step():
+                    await asyncio.sleep(0)
+            self._evictable.clear()
+
+    async def _run_until_complete(self, subset: list[OwnedPartition] | None) -> None:
+        backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
+        while True:
+            delay_s = backoff.next_delay_s()
+            try:
+                if await self._run_round(subset):
+                    self.last_error = None
+                    return
+            except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as error:
+                if isinstance(error, StorageFailure) and not error.is_transient:
+                    raise
+                self.failure_count += 1
+                self.last_error = str(error)
+                logger.warning("checkpoint failed retry_ms=%d reason=%s", delay_s * 1000, error)
+            finally:
+                if subset is None:
+                    self._periodic_captures = []
+                    self._periodic_round_ended.set()
+            await asyncio.sleep(delay_s)
+
+    async def _run_round(self, subset: list[OwnedPartition] | None) -> bool:
+        """Checkpoint some partitions, or all of them and trim the WAL. Return False if the round must be repeated."""
+        sequence, started_s = 0, time.monotonic()
+        captures: list[_Capture] = []
+        if subset is None:
+            self._is_due.clear()
+            self._periodic_captures = captures
+            sequence, subset = self._wal.committed_sequence, list(self._context.owned.values())
+        async for owned in sliced(subset):
+            if _has_changed(owned) and self._is_owned(owned):
+                self._wal.end_entry(owned.partition)
+                captures.append(_capture(owned))
+        if not captures and sequence <= self._trimmed_sequence:
+            return True
+        for capture in captures:
+            try:
+                await self._wal.wait_committed(capture.owned.partition, capture.checkpoint.offset)
+            except PartitionError:
+                if self._is_owned(capture.owned):
+                    return False  # it is being deleted, or the writer is about to end
+        slices: list[Slice] = []
+        for capture in captures:
+            if self._is_owned(owned := capture.owned):
+                chunks = self._wal.get_stored_chunks(owned.partition, owned.checkpoint_offset)
+                log = owned.partition.log
+                slices += [link_slice(source, chunks, log) for source in capture.slices] if chunks else capture.slices
+        async with upload_slices(self._context, slices) as packs, self._commit_lock:
+            return await self._commit(captures, packs, sequence, started_s)
+
+    async def _commit(self, captures: list[_Capture], packs: UploadedPacks, sequence: int, started_s: float) -> bool:
+        segments: dict[TopicIdPartition, list[RemoteSegment]] = defaultdict(list)
+        for segment in packs.segments:
+            segments[segment.partition].append(segment)
+        accepted, is_complete = [], True
+        for capture in captures:
+            owned = capture.owned
+            if not self._is_owned(owned):
+                continue
+            if owned.checkpoint_offset != capture.start_offset:
+                is_complete &= owned.checkpoint_offset >= capture.checkpoint.offset  # another round was first
+            elif len(segments[owned.id]) < len(capture.slices):
+                is_complete = False  # the log was closed, or its segments have changed
+            else:
+                accepted.append(capture)
+        trim_sequence = sequence if is_complete and sequence > self._trimmed_sequence else 0
+        if not accepted and not trim_sequence:
+            return is_complete
+        await self._context.database.commit_checkpoint(
+            objects=packs.objects,
+            segments=[segment for capture in accepted for segment in segments[capture.owned.id]],
+            checkpoints=[capture.checkpoint for capture in accepted],
+            trim_sequence=trim_sequence,
+            linked_keys=packs.linked_keys.items(),
+        )
+        for capture in accepted:  # without yielding, so that the next catalog operation finds all of them applied
+            _apply(capture, segments[capture.owned.id])
+            self._evictable.add(capture.owned.partition)
+        self._has_evictable.set()
+        self.duration_seconds.observe(time.monotonic() - started_s)
+        self.uploaded_bytes += sum(pack.size for pack in packs.objects)
+        if trim_sequence:
+            self._trimmed_sequence = trim_sequence
+            self._wal.on_trimmed(trim_sequence)
+        return is_complete
+
+    def _is_owned(self, owned: OwnedPartition) -> bool:
+        """Return False if a partition was released or deleted. Either way, it no longer needs its WAL entries."""
+        return self._context.owned.get(owned.id) is owned and owned.id.topic_id in self._context.image().topics_by_id
+
+
+def _has_changed(owned: OwnedPartition) -> bool:
+    log = owned.partition.log
+    has_new_records = log.log_end_offset > owned.checkpoint_offset
+    return has_new_records or owned.has_other_sources or get_progress(log) != log.state.checkpoint_progress
+
+
+def _capture(owned: OwnedPartition) -> _Capture:
+    log = owned.partition.log
+    log.state.ensure_open()
+    return _Capture(
+        owned=owned,
+        start_offset=owned.checkpoint_offset,
+        progress=get_progress(log),
+        checkpoint=PartitionCheckpoint(owned.id, log.latest_epoch, log.log_end_offset, encode_state(log)),
+        slices=plan_slices(owned.id, log, owned.checkpoint_offset, log.log_end_offset),
+    )
+
+
+def _apply(capture: _Capture, segments: list[RemoteSegment]) -> None:
+    owned, log = capture.owned, capture.owned.partition.log
+    owned.remote.replace((), [segment for segment in segments if segment.end_offset > log.log_start_offset])
+    owned.checkpoint_offset, owned.has_other_sources = capture.checkpoint.offset, False
+    log.on_checkpointed(owned.checkpoint_offset, capture.progress)

@@ -1,0 +1,193 @@
+"""Brings the catalog up to date with compacted local logs, and merges their small slices.
+
+The cleaner works on a hydrated log as on a single node, but only below the checkpoint. The offsets that it has
+rewritten are *outdated* in the catalog until their rows have been replaced with an upload of the local segments:
+
+1. The lowest outdated segment is always replaced first, so a tombstone or marker outlives the records that it covers.
+   After a failover, the catalog looks like a log whose cleaning pass was interrupted.
+2. While offsets are outdated, no further pass starts and no segment is evicted. Either could leave a local log without
+   a tombstone whose key the catalog still has.
+3. The cleaner offset goes into checkpoints only when nothing is outdated, or a successor would skip uncleaned records.
+
+Every checkpoint adds a slice. To keep hydration fast, runs of small slices are replaced in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from odradek.broker.cluster.catalog.packs import LARGE_SLICE_BYTES, Slice, plan_slices, upload_slices
+from odradek.broker.cluster.context import ClusterContext, OwnedPartition
+from odradek.broker.cluster.errors import PreconditionFailed
+from odradek.broker.runtime.slicing import TimeSlice
+from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
+from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
+from odradek.storage.types import TopicPartition
+
+logger: Final = logging.getLogger(__name__)
+
+SCAN_INTERVAL_S: Final = 1.0
+RETRY_BACKOFF_S: Final = 5.0
+MERGE_COUNT: Final = 16
+"""The number of adjacent small slices from which they are merged."""
+TINY_SLICE_BYTES: Final = 64 * 1024
+"""A larger slice is merged again only with slices that together are as large, which limits repeated uploads."""
+MAX_UPLOAD_ROWS: Final = 2000
+"""The number of replaced rows from which no more partitions join an upload."""
+
+
+class _Replacement(NamedTuple):
+    owned: OwnedPartition
+    removed: list[RemoteSegment]
+    slices: list[Slice]
+    cleaned_end_offset: int | None
+    """The end of the outdated segment that is replaced, or None for a merge."""
+
+
+class CompactionUploader:
+    """Replaces the catalog rows of compacted partitions with uploads from their logs. Ends with `context.tasks`.
+
+    Args:
+        context: The shared state.
+        get_cleaner_offset: Returns the offset below which the cleaner has compacted a local log, if it has.
+
+    Attributes:
+        uploaded_bytes: The size of the registered packs.
+        failure_count: Uploads that failed and were retried.
+    """
+
+    def __init__(self, context: ClusterContext, get_cleaner_offset: Callable[[TopicPartition], int | None]) -> None:
+        self._context = context
+        self._get_cleaner_offset = get_cleaner_offset
+        self._merged_shapes: dict[TopicIdPartition, tuple[int, int, int]] = {}  # when there was nothing to merge
+        self.uploaded_bytes = 0
+        self.failure_count = 0
+
+    def start(self) -> None:
+        """Start the periodic uploads."""
+        self._context.tasks.spawn("compaction uploads", self._run())
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                if not await self.run_once():
+                    await asyncio.sleep(SCAN_INTERVAL_S)
+            except (RemoteStorageError, PreconditionFailed, StorageFailure) as error:
+                if isinstance(error, StorageFailure) and not error.is_transient:
+                    raise
+                self.failure_count += 1
+                logger.warning("upload of compacted segments failed reason=%s", error)
+                await asyncio.sleep(RETRY_BACKOFF_S)
+
+    async def run_once(self) -> bool:
+        """Make at most one replacement per partition, and return whether there was any. Do not call concurrently."""
+        partitions = self._context.owned
+        self._merged_shapes = {key: shape for key, shape in self._merged_shapes.items() if key in partitions}
+        replacements: list[_Replacement] = []
+        has_progressed, size, row_count, time_slice = False, 0, 0, TimeSlice()
+        for owned in list(partitions.values()):
+            if (replacement := self._plan(owned)) is not None:
+                replacements.append(replacement)
+                size += sum(min(row.size, LARGE_SLICE_BYTES) for row in replacement.removed)
+                row_count += len(replacement.removed)
+            # One large upload at a time leaves the store's other slot to checkpoints.
+            if size >= LARGE_SLICE_BYTES or row_count >= MAX_UPLOAD_ROWS:
+                has_progressed |= await self._replace(replacements)
+                replacements, size, row_count = [], 0, 0
+            elif time_slice.step():
+                await asyncio.sleep(0)
+        return (bool(replacements) and await self._replace(replacements)) or has_progressed
+
+    def _plan(self, owned: OwnedPartition) -> _Replacement | None:
+        log, remote = owned.partition.log, owned.remote
+        state = log.state
+        if not (state.outdated_offsets or log.config.is_compact) or not self._is_owned(owned):
+            return None
+        first_offset, cleaned_end_offset = state.segments.first().base_offset, None
+        if state.outdated_offsets:
+            segment = state.segments.floor(state.outdated_offsets.start) or state.segments.first()
+            cleaned_end_offset = min(state.segment_end_offset(segment), state.outdated_offsets.stop)
+            removed = remote.overlapping(state.outdated_offsets.start, cleaned_end_offset)
+        else:
+            remote.cleaner_offset = self._get_cleaner_offset(log.tp) or remote.cleaner_offset
+            if not (removed := self._find_mergeable(owned)):
+                return None
+        if not removed:  # the log start offset has passed them
+            return _Replacement(owned, [], [], cleaned_end_offset)
+        # Rows can cross segment boundaries after merging, as when the topic was not always compacted.
+        try:
+            slices = plan_slices(owned.id, log, max(removed[0].base_offset, first_offset), removed[-1].end_offset)
+        except CheckPending:
+            return None
+        return _Replacement(owned, removed, slices, cleaned_end_offset)
+
+    def _find_mergeable(self, owned: OwnedPartition) -> list[RemoteSegment]:
+        state, remote = owned.partition.log.state, owned.remote
+        shape = len(remote), remote.end_offset, state.segments.first().base_offset
+        if len(remote) < MERGE_COUNT or self._merged_shapes.get(owned.id) == shape:
+            return []
+        for segment in state.segments:
+            start_offset, end_offset = segment.base_offset, state.segment_end_offset(segment)
+            rows = remote.overlapping(start_offset, end_offset)
+            if run := find_run([row for row in rows if start_offset <= row.base_offset < row.end_offset <= end_offset]):
+                return run
+        self._merged_shapes[owned.id] = shape
+        return []
+
+    async def _replace(self, replacements: Sequence[_Replacement]) -> bool:
+        async with upload_slices(self._context, [source for item in replacements for source in item.slices]) as packs:
+            added: dict[TopicIdPartition, list[RemoteSegment]] = defaultdict(list)
+            for segment in packs.segments:
+                added[segment.partition].append(segment)
+            accepted = [
+                item
+                for item in replacements
+                if self._is_owned(item.owned)
+                and len(added[item.owned.id]) == len(item.slices)
+                and _find_listed(item) == item.removed
+            ]
+            if removed := [row for item in accepted for row in item.removed]:
+                await self._context.database.replace_segments(
+                    objects=packs.objects,
+                    removed=removed,
+                    added=[segment for item in accepted for segment in added[item.owned.id]],
+                )
+                self.uploaded_bytes += sum(pack.size for pack in packs.objects)
+            for item in accepted:  # without yielding, so that the next catalog operation finds all of them applied
+                _apply(item, added[item.owned.id])
+        return bool(accepted)
+
+    def _is_owned(self, owned: OwnedPartition) -> bool:
+        return self._context.owned.get(owned.id) is owned and not owned.partition.log.is_closed
+
+
+def find_run(rows: Sequence[RemoteSegment]) -> list[RemoteSegment]:
+    """Return the first run of at least MERGE_COUNT adjacent `rows` that is worth merging, or an empty list."""
+    # An imported segment lists aborted transactions that end after it, which an upload would omit.
+    kept = [index for index, row in enumerate(rows) if row.size >= LARGE_SLICE_BYTES or row.pack_key is None]
+    start = 0
+    for stop in [*kept, len(rows)]:
+        size = sum(row.size for row in rows[start:stop])
+        while start < stop and rows[start].size > max(TINY_SLICE_BYTES, size - rows[start].size):
+            size -= rows[start].size
+            start += 1
+        if stop - start >= MERGE_COUNT:
+            return list(rows[start:stop])
+        start = stop + 1
+    return []
+
+
+def _find_listed(replacement: _Replacement) -> list[RemoteSegment]:
+    return [row for row in replacement.removed if replacement.owned.remote.find(row.base_offset) == row]
+
+
+def _apply(replacement: _Replacement, added: list[RemoteSegment]) -> None:
+    log = replacement.owned.partition.log
+    retained = [segment for segment in added if segment.end_offset > log.log_start_offset]
+    replacement.owned.remote.replace(_find_listed(replacement), retained)
+    if replacement.cleaned_end_offset is not None:
+        log.state.outdated_offsets = range(replacement.cleaned_end_offset, log.state.outdated_offsets.stop)

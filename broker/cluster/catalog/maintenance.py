@@ -1,0 +1,44 @@
+"""The periodic maintenance of the catalog and the object store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from odradek.broker.cluster.catalog.garbage import GarbageCollector
+from odradek.broker.cluster.catalog.merge import SliceMerger
+from odradek.broker.cluster.catalog.retention import TotalRetention
+from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.database import Membership
+from odradek.storage.env.clock import Clock
+
+
+class StoreMaintenance:
+    """Runs retention, merging and garbage collection, each in its own task, so that none delays another.
+
+    Args:
+        context: The shared state. The work ends with its tasks.
+        clock: Wall time.
+        membership: Returns the live writers.
+    """
+
+    def __init__(self, context: ClusterContext, clock: Clock, membership: Callable[[], Membership]) -> None:
+        self._context = context
+        self.retention = TotalRetention(context, clock)
+        self.merger = SliceMerger(context)
+        self.collector = GarbageCollector(context, clock, membership)
+
+    def start(self, retention_check_interval_ms: int, initial_delay_ms: int) -> None:
+        """Start the tasks, given log.retention.check.interval.ms and log.initial.task.delay.ms."""
+        tasks, interval_ms = self._context.tasks, self._context.config.maintenance_interval_ms
+        retention_interval_ms = min(interval_ms, retention_check_interval_ms)
+        tasks.spawn("retention", _repeat(self.retention.run_once, retention_interval_ms, initial_delay_ms))
+        tasks.spawn("merge", _repeat(self.merger.run_once, interval_ms))
+        tasks.spawn("garbage collection", _repeat(self.collector.run_once, interval_ms))
+
+
+async def _repeat(run: Callable[[], Awaitable[None]], interval_ms: int, initial_delay_ms: int = 0) -> None:
+    await asyncio.sleep(max(0, initial_delay_ms - interval_ms) / 1000)
+    while True:
+        await asyncio.sleep(interval_ms / 1000)
+        await run()

@@ -1,0 +1,273 @@
+"""Merging of small slices, which bounds the catalog and lets shared packs expire.
+
+A partition's slices are divided into *runs*: adjacent slices that may become one without making retention much coarser.
+
+- A run that has reached the target size (normally 8 MiB) becomes one slice, which is never merged again.
+- A run with a slice that has been in a shared pack for a day becomes one slice in its own object. Otherwise a record
+  that is retained for long would keep its whole pack.
+- In other runs, sixteen adjacent slices of similar size become one, so each byte is rewritten only a few times.
+
+Only the second rule applies to compacted topics, whose slices are otherwise merged from the local log (`compaction`).
+
+Inputs are downloaded and verified. The outputs of many partitions share a pack and one catalog operation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from odradek.broker.cluster.catalog import packs
+from odradek.broker.cluster.catalog.packs import Slice, upload_slices
+from odradek.broker.cluster.context import ClusterContext, OwnedPartition
+from odradek.broker.cluster.errors import PreconditionFailed
+from odradek.broker.runtime.slicing import sliced
+from odradek.config.views import LogConfig
+from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
+from odradek.storage.log.upload import MemoryUpload, OffsetRange
+from odradek.storage.remote.chunks import SegmentIndex
+from odradek.storage.remote.layout import data_range
+from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
+
+logger: Final = logging.getLogger(__name__)
+
+MERGE_FACTOR: Final = 16
+SIMILAR_SIZE_RATIO: Final = 8
+"""Below MERGE_FACTOR, so that an output is not similar to slices like its inputs."""
+RETENTION_FRACTION: Final = 8
+"""Merging delays the deletion of a record by about retention.ms or retention.bytes divided by this, at most."""
+MAX_SHARED_AGE_MS = 86_400_000
+MAX_RUN_SLICES: Final = 256
+MAX_BATCH_BYTES: Final = 16 << 20
+"""Limits the inputs that are in memory together."""
+MAX_BATCH_SLICES: Final = 2048
+MAX_OVERDUE_SLICES: Final = 20_000
+MAX_BYTES_PER_SECOND: Final = 16 << 20
+MAX_CONCURRENT_DOWNLOADS: Final = 8
+MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
+
+
+class Merge(NamedTuple):
+    """Adjacent slices that become one."""
+
+    inputs: Sequence[RemoteSegment]
+    needs_own_pack: bool = False
+
+    @property
+    def size(self) -> int:
+        """The size of the batches in bytes."""
+        return sum(segment.size for segment in self.inputs)
+
+
+def max_merge_span_ms(config: LogConfig) -> int:
+    """Return the largest difference between the timestamps of the slices that one merge combines, given the config."""
+    if config.is_delete and config.retention_ms >= 0:
+        return min(config.segment_ms, config.retention_ms // RETENTION_FRACTION)
+    return config.segment_ms
+
+
+def plan_merges(
+    segments: Sequence[RemoteSegment], config: LogConfig, overdue_ids: Collection[bytes], damaged_ids: Collection[bytes]
+) -> list[Merge]:
+    """Choose the merges of one partition.
+
+    Args:
+        segments: Its segments, in offset order.
+        config: The topic's config.
+        overdue_ids: The slices that must leave their shared packs.
+        damaged_ids: The slices that cannot be read.
+    """
+    target_bytes = min(packs.LARGE_SLICE_BYTES, config.segment_bytes)
+    if config.is_delete and config.retention_bytes >= 0:
+        target_bytes = min(target_bytes, config.retention_bytes // RETENTION_FRACTION)
+    merges = []
+    for run in _find_runs(segments, target_bytes, max_merge_span_ms(config), damaged_ids):
+        if any(segment.segment_id in overdue_ids for segment in run):
+            merges.append(Merge(run, needs_own_pack=True))
+        elif config.is_compact:
+            continue
+        elif len(run) > 1 and (Merge(run).size >= target_bytes or len(run) == MAX_RUN_SLICES):
+            merges.append(Merge(run))
+        else:
+            merges += _merge_similar(run)
+    return merges
+
+
+def _find_runs(
+    segments: Sequence[RemoteSegment], target_bytes: int, max_span_ms: int, damaged_ids: Collection[bytes]
+) -> Iterator[list[RemoteSegment]]:
+    run: list[RemoteSegment] = []
+    # A slice expires only after all earlier ones, so what counts is the largest timestamp so far.
+    size = timestamp = first_timestamp = 0
+    for segment in segments:
+        timestamp = max(timestamp, segment.max_timestamp)
+        if segment.pack_key is None or segment.segment_id in damaged_ids:
+            continue  # an imported segment lists aborted transactions that no later slice has
+        if run and (
+            segment.base_offset != run[-1].end_offset
+            or max(size, segment.size) >= target_bytes
+            or timestamp - first_timestamp > max_span_ms
+            or len(run) == MAX_RUN_SLICES
+            or segment.end_offset - run[0].base_offset > MAX_RELATIVE_OFFSET  # possible after compaction
+        ):
+            yield run
+            run = []
+        if not run:
+            size, first_timestamp = 0, timestamp
+        run.append(segment)
+        size += segment.size
+    if run:
+        yield run
+
+
+def _merge_similar(run: Sequence[RemoteSegment]) -> Iterator[Merge]:
+    """Split a run into tiers of falling size. Small slices between two large ones belong to the tier of those."""
+    while len(run) >= MERGE_FACTOR:
+        largest = max(segment.size for segment in run)
+        end = max(index for index, segment in enumerate(run, 1) if segment.size * SIMILAR_SIZE_RATIO >= largest)
+        for stop in range(MERGE_FACTOR, end + 1, MERGE_FACTOR):
+            yield Merge(run[stop - MERGE_FACTOR : stop])
+        run = run[end:]
+
+
+class SliceMerger:
+    """Merges the slices of the partitions that this broker leads.
+
+    Args:
+        context: The shared state.
+
+    Attributes:
+        merged_slice_count: The slices that have been replaced.
+        merged_bytes: The size of their batches.
+        failure_count: Rounds that ended because the object store failed.
+        damaged_ids: The slices that could not be merged because they are missing or corrupt.
+    """
+
+    def __init__(self, context: ClusterContext) -> None:
+        self._context = context
+        self._downloads = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS)
+        self._overdue_ids: set[bytes] = set()
+        self._next_age_check_s = 0.0
+        self.merged_slice_count = 0
+        self.merged_bytes = 0
+        self.failure_count = 0
+        self.damaged_ids: set[bytes] = set()
+
+    async def run_once(self) -> None:
+        """Merge until nothing is left to merge, or the object store fails."""
+        try:
+            while await self._run_round():
+                pass
+        except RemoteStorageError as error:
+            self.failure_count += 1
+            logger.warning("cannot merge remote segments reason=%s", error)
+
+    async def _run_round(self) -> bool:
+        """Merge a bounded amount of each partition, so that none starves the others. Return whether anything merged."""
+        previous_count, partitions = self.merged_slice_count, list(self._context.owned.values())
+        await self._find_overdue(partitions)
+        batch: list[tuple[OwnedPartition, Merge]] = []
+        batch_bytes = batch_slices = 0
+        async for owned in sliced(partitions):
+            for merge in await self._plan(owned):
+                is_full = batch_bytes + merge.size > MAX_BATCH_BYTES or batch_slices >= MAX_BATCH_SLICES
+                if is_full:
+                    await self._execute(batch)
+                    batch, batch_bytes, batch_slices = [], 0, 0
+                batch.append((owned, merge))
+                batch_bytes, batch_slices = batch_bytes + merge.size, batch_slices + len(merge.inputs)
+                if is_full:
+                    break
+        await self._execute(batch)
+        return self.merged_slice_count > previous_count
+
+    async def _find_overdue(self, partitions: Sequence[OwnedPartition]) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_age_check_s and (
+            topic_ids := {p.id.topic_id for p in partitions if self._context.is_leading(p)}
+        ):
+            found = await self._context.database.find_shared_slices(topic_ids, MAX_SHARED_AGE_MS, MAX_OVERDUE_SLICES)
+            self._overdue_ids = set(found)
+            if len(found) < MAX_OVERDUE_SLICES:
+                self._next_age_check_s = now_s + MAX_SHARED_AGE_MS / 1000 / 24  # the query scans the catalog
+
+    async def _plan(self, owned: OwnedPartition) -> list[Merge]:
+        if not self._context.is_leading(owned):
+            return []
+        plan = partial(plan_merges, list(owned.remote), owned.partition.log.config, self._overdue_ids, self.damaged_ids)
+        return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
+
+    def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:
+        return self._context.is_leading(owned) and all(owned.remote.find(s.base_offset) == s for s in merge.inputs)
+
+    async def _execute(self, batch: Sequence[tuple[OwnedPartition, Merge]]) -> None:
+        loaded: list[tuple[OwnedPartition, Merge, Slice]] = []
+        for result in await asyncio.gather(*[self._load(*entry) for entry in batch], return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            if result is not None:
+                loaded.append(result)
+        if not loaded:
+            return
+        async with upload_slices(self._context, [source for _, _, source in loaded]) as uploaded:
+            # Nothing yields between this check and the operation, or between that and the change of `remote`.
+            accepted = [
+                (owned, merge, output)
+                for (owned, merge, _), output in zip(loaded, uploaded.segments, strict=True)
+                if self._is_current(owned, merge)
+            ]
+            try:
+                await self._context.database.replace_segments(
+                    objects=uploaded.objects,
+                    removed=[segment for _, merge, _ in accepted for segment in merge.inputs],
+                    added=[output for _, _, output in accepted],
+                )
+            except PreconditionFailed:
+                accepted = []  # an earlier operation in the queue has removed an input or released its partition
+            for owned, merge, output in accepted:
+                owned.remote.replace(merge.inputs, [output])
+                self.merged_slice_count += len(merge.inputs)
+                self.merged_bytes += output.size
+        loaded.clear()
+        await asyncio.sleep(sum(pack.size for pack in uploaded.objects) / MAX_BYTES_PER_SECOND)
+
+    async def _load(self, owned: OwnedPartition, merge: Merge) -> tuple[OwnedPartition, Merge, Slice] | None:
+        """Download a merge's inputs. Return None if it is obsolete, or if one of them is damaged."""
+        data, aborted_txns, inputs = bytearray(), bytearray(), merge.inputs
+        async with self._downloads:
+            for segment in inputs:
+                if not self._context.is_leading(owned):
+                    return None
+                size = segment.read_index_position + segment.read_index_size - segment.data_position
+                try:
+                    content = await self._context.store.get_range(data_range(segment)._replace(size=size))
+                    await self._context.executors.run_io(
+                        packs.EXECUTOR, partial(_append, segment, content, data, aborted_txns)
+                    )
+                except (RemoteObjectMissing, CorruptRemoteObject) as error:
+                    if self._is_current(owned, merge):
+                        self.damaged_ids.add(segment.segment_id)
+                        logger.error(
+                            "cannot merge a damaged remote segment partition=%s offset=%d key=%s reason=%s",
+                            owned.id,
+                            segment.base_offset,
+                            segment.pack_key,
+                            error,
+                        )
+                    return None
+        offsets = OffsetRange(inputs[0].base_offset, inputs[-1].end_offset)
+        batches = MemoryUpload(data, offsets, RemoteLog(inputs).leader_epochs(), max(s.max_timestamp for s in inputs))
+        return owned, merge, Slice(owned.id, batches, bytes(aborted_txns), merge.needs_own_pack)
+
+
+def _append(segment: RemoteSegment, content: memoryview, data: bytearray, aborted_txns: bytearray) -> None:
+    """Verify a slice with its read index, and append its batches and the aborted transactions that end in it."""
+    index = SegmentIndex(segment, content[-segment.read_index_size :])
+    for number in range(index.chunk_count):
+        index.check_chunk(number, content[index.positions[number] : index.positions[number + 1]])
+    data += content[: segment.size]
+    aborted_txns += index.aborted_txns

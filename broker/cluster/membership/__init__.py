@@ -1,0 +1,1 @@
+"""Which brokers are alive, and which partitions each of them leads."""

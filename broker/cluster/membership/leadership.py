@@ -1,0 +1,313 @@
+"""Partition leadership: failover, handover at shutdown, and balancing.
+
+The planners only change the metadata. A partition's owner follows when the old leader has released it or is fenced.
+Every broker runs the same level-triggered loop, so no failure can leave a change half done.
+
+A broker is *active* if it is registered, not fenced and not shutting down. Replica lists only express preference,
+because any broker can serve any partition. Compare Kafka's ReplicationControlManager.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.controller import SharedController
+from odradek.broker.cluster.database import Membership
+from odradek.broker.cluster.membership.manager import MembershipManager
+from odradek.broker.metadata.controller.brokers import FENCE
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
+from odradek.broker.metadata.image import (
+    NO_LEADER,
+    BrokerImage,
+    MetadataDelta,
+    MetadataImage,
+    PartitionImage,
+    TopicImage,
+)
+from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
+from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.errors import RemoteStorageError
+
+logger: Final = logging.getLogger(__name__)
+
+STAGGER_S: Final = 0.1
+"""The delay per rank with which brokers react to the same event, so that their changes rarely conflict."""
+MAX_STAGGER_S: Final = 1.0
+MAX_MOVES_PER_STEP: Final = 250
+BALANCE_PAUSE_S: Final = 1.0
+"""The time between two balancing steps, in which the moved partitions are released and opened."""
+
+Planner = Callable[[MetadataImage], list[object]]
+
+
+def active_brokers(image: MetadataImage) -> list[int]:
+    """Return the sorted ids of the brokers that may lead partitions."""
+    return [broker.broker_id for broker in image.unfenced_brokers() if broker.is_active]
+
+
+def find_failed_brokers(image: MetadataImage, membership: Membership) -> list[BrokerImage]:
+    """Return the unfenced registrations whose writer has ended. Those that are newer than `membership` are unknown."""
+    live = {member.writer_id for member in membership.members}
+    return [
+        broker
+        for broker in image.unfenced_brokers()
+        if broker.epoch < membership.metadata_end_offset and int.from_bytes(broker.incarnation_id, "big") not in live
+    ]
+
+
+def plan_failover(image: MetadataImage, membership: Membership) -> list[object]:
+    """Fence the failed brokers, and make the leaders and in-sync replicas match the active brokers.
+
+    Returns:
+        At most one operation's records. Plan again until there are none.
+    """
+    failed = find_failed_brokers(image, membership)
+    records: list[object] = [_change_broker(broker, fenced=FENCE) for broker in failed]
+    active = set(active_brokers(image)) - {broker.broker_id for broker in failed}
+    return records + list(islice(_plan_elections(image, active), MAX_RECORDS_PER_OPERATION - len(records)))
+
+
+def plan_shutdown(image: MetadataImage, node_id: int) -> list[object]:
+    """Like `plan_failover`, for a broker that hands its partitions over and still serves requests."""
+    broker = image.brokers[node_id]
+    records: list[object] = [] if broker.in_controlled_shutdown else [_change_broker(broker, in_controlled_shutdown=1)]
+    active = set(active_brokers(image)) - {node_id}
+    return records + list(islice(_plan_elections(image, active), MAX_RECORDS_PER_OPERATION - len(records)))
+
+
+def plan_departure(image: MetadataImage, node_id: int) -> list[object]:
+    """Fence a broker that has handed its partitions over, which removes it from Metadata responses."""
+    broker = image.brokers[node_id]
+    return [] if broker.fenced else [_change_broker(broker, fenced=FENCE)]
+
+
+def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> list[object]:
+    """Elect preferred leaders, and reassign the few partitions that even out each topic and then the total.
+
+    Returns:
+        At most `max_moves` records. Plan again until there are none.
+    """
+    active = active_brokers(image)
+    if not active:
+        return []
+    # Topic name -> broker -> the partitions that it is going to lead.
+    targets: dict[str, dict[int, list[int]]] = {}
+    totals = Counter(dict.fromkeys(active, 0))
+    for name, topic in image.topics_by_name.items():
+        by_broker = targets.setdefault(name, {})
+        for index, partition in enumerate(topic.partitions):
+            target = partition.replicas[0] if partition.replicas[0] in totals else partition.leader
+            if target in totals:
+                by_broker.setdefault(target, []).append(index)
+                totals[target] += 1
+    reassigned: set[tuple[str, int]] = set()
+
+    def count(name: str, broker_id: int) -> int:
+        return len(targets[name].get(broker_id, ()))
+
+    def move(name: str, source: int, destination: int) -> None:
+        partitions, indexes = image.topics_by_name[name].partitions, targets[name][source]
+        # Prefer a partition that the destination leads already, and then one that has to move anyway.
+        index = max(indexes, key=lambda i: (partitions[i].leader == destination, partitions[i].leader != source))
+        indexes.remove(index)
+        targets[name].setdefault(destination, []).append(index)
+        totals.update({source: -1, destination: 1})
+        reassigned.add((name, index))
+
+    for name, by_broker in targets.items():
+        while len(reassigned) < max_moves and any(len(indexes) > 1 for indexes in by_broker.values()):
+            _, _, destination = min(loads := [(count(name, broker), totals[broker], broker) for broker in active])
+            _, _, source = max(loads)
+            if count(name, source) - count(name, destination) < 2:
+                break
+            move(name, source, destination)
+    while len(reassigned) < max_moves:
+        source, destination = max(active, key=totals.__getitem__), min(active, key=totals.__getitem__)
+        if totals[source] - totals[destination] < 2:
+            break
+        move(next(name for name in targets if count(name, source) > count(name, destination)), source, destination)
+
+    # Reassignments come first. Otherwise a partition could move to a preferred leader that a later step replaces.
+    changes: list[tuple[bool, PartitionChangeRecord]] = []
+    for name, by_broker in targets.items():
+        topic = image.topics_by_name[name]
+        for target, indexes in by_broker.items():
+            for index in indexes:
+                is_reassigned = (name, index) in reassigned
+                if is_reassigned or topic.partitions[index].leader != target:
+                    change = _change_partition(topic, index, target, totals, is_preferred=is_reassigned)
+                    changes.append((not is_reassigned, change))
+    return [change for _, change in sorted(changes, key=lambda entry: entry[0])[:max_moves]]
+
+
+def _is_settled(partition: PartitionImage, active: Collection[int]) -> bool:
+    """Return whether a partition's leader and in-sync replicas match the active brokers."""
+    if not active:
+        return partition.leader == NO_LEADER
+    return partition.leader in active and set(partition.isr) == {r for r in partition.replicas if r in active}
+
+
+def _plan_elections(image: MetadataImage, active: Collection[int]) -> Iterator[PartitionChangeRecord]:
+    """Choose each missing leader among the active replicas, or else all active brokers, by the lowest load."""
+    totals = Counter(partition.leader for topic in image.topics_by_name.values() for partition in topic.partitions)
+    everyone = sorted(active)
+    for topic in image.topics_by_name.values():
+        unsettled = [index for index, partition in enumerate(topic.partitions) if not _is_settled(partition, active)]
+        counts = Counter(partition.leader for partition in topic.partitions) if unsettled else Counter()
+        for index in unsettled:
+            leader = topic.partitions[index].leader
+            if leader not in active:
+                candidates = [replica for replica in topic.partitions[index].replicas if replica in active] or everyone
+                leader = min(candidates, key=lambda broker: (counts[broker], totals[broker]), default=NO_LEADER)
+                counts[leader] += 1
+                totals[leader] += 1
+            yield _change_partition(topic, index, leader, active, is_preferred=False)
+
+
+def _change_partition(
+    topic: TopicImage, index: int, leader: int, active: Collection[int], *, is_preferred: bool
+) -> PartitionChangeRecord:
+    """Set a partition's leader. One that is not a replica replaces an inactive replica, or else the first."""
+    partition = topic.partitions[index]
+    change = PartitionChangeRecord(partition_id=index, topic_id=topic.topic_id)
+    if leader != partition.leader:
+        change.leader = leader
+    if leader == NO_LEADER:
+        return change  # as in Kafka, the last in-sync replicas stay listed
+    replicas = list(partition.replicas)
+    if is_preferred or leader not in replicas:
+        replicas.remove(leader if leader in replicas else min(replicas, key=lambda replica: replica in active))
+        change.replicas = replicas = [leader, *replicas]
+        change.directories = [ZERO_UUID] * len(replicas)
+    change.isr = [replica for replica in replicas if replica in active]
+    return change
+
+
+def _change_broker(broker: BrokerImage, *, fenced: int = 0, in_controlled_shutdown: int = 0) -> object:
+    return BrokerRegistrationChangeRecord(
+        broker_id=broker.broker_id,
+        broker_epoch=broker.epoch,
+        fenced=fenced,
+        in_controlled_shutdown=in_controlled_shutdown,
+    )
+
+
+class LeadershipManager:
+    """Runs the planners whenever the metadata and the membership call for it.
+
+    The active broker that has registered last balances the leaders, once after each change of the active brokers. A
+    manual reassignment or election therefore holds until the next such change.
+
+    Args:
+        context: The cluster.
+        controller: Commits the changes.
+        membership: Provides the live writers.
+        is_balancing_enabled: The value of auto.leader.rebalance.enable.
+
+    Attributes:
+        failover_change_count: The records that this broker has written for failovers and in-sync replicas.
+        balance_change_count: The records that this broker has written for balancing.
+    """
+
+    def __init__(
+        self,
+        context: ClusterContext,
+        controller: SharedController,
+        membership: MembershipManager,
+        *,
+        is_balancing_enabled: bool,
+    ) -> None:
+        self._context = context
+        self._node_id = context.writer.node_id
+        self._controller = controller
+        self._membership = membership
+        self._is_balancing_enabled = is_balancing_enabled
+        self._active: dict[int, int] = {}  # broker id -> broker epoch
+        self._needs_failover = asyncio.Event()
+        self._needs_balance = asyncio.Event()
+        self.failover_change_count = 0
+        self.balance_change_count = 0
+
+    def start(self) -> None:
+        """Start the loops, once this broker accepts connections. They end with the context's tasks."""
+        self._membership.listeners.append(self._on_heartbeat)
+        self._context.tasks.spawn("failover", self._run_failovers())
+        if self._is_balancing_enabled:
+            self._context.tasks.spawn("balance", self._run_balancing())
+
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Wake up the loops if the active brokers have changed, or if a partition does not match them."""
+        active = {broker_id: image.brokers[broker_id].epoch for broker_id in active_brokers(image)}
+        if active != self._active:
+            self._active = active
+            self._needs_failover.set()
+            self._needs_balance.set()
+        elif not all(_is_settled(e.image, active) for e in (*delta.created_partitions, *delta.changed_partitions)):
+            self._needs_failover.set()
+
+    async def fail_over(self) -> None:
+        """Fence the failed brokers in the metadata and move their partitions.
+
+        A broker also calls this before it registers, so that the partitions of its previous run get a new leader epoch.
+        """
+        while count := await self._execute(partial(plan_failover, membership=self._membership.current)):
+            self.failover_change_count += count
+
+    async def hand_over(self) -> None:
+        """Move this broker's leaderships to other brokers. If there are none, its partitions have no leader."""
+        while await self._execute(partial(plan_shutdown, node_id=self._node_id)):
+            pass
+
+    async def depart(self) -> None:
+        """Remove this broker from Metadata responses, after `hand_over`."""
+        await self._execute(partial(plan_departure, node_id=self._node_id))
+
+    def _on_heartbeat(self, membership: Membership) -> None:
+        if find_failed_brokers(self._context.image(), membership):
+            self._needs_failover.set()
+
+    async def _run_failovers(self) -> None:
+        while True:
+            await self._needs_failover.wait()
+            rank = sum(member.node_id < self._node_id for member in self._membership.current.members)
+            await asyncio.sleep(min(rank * STAGGER_S, MAX_STAGGER_S))
+            self._needs_failover.clear()
+            await self.fail_over()
+
+    async def _run_balancing(self) -> None:
+        while True:
+            await self._needs_balance.wait()
+            self._needs_balance.clear()
+            while self._is_balancer() and await self._balance_one_step():  # noqa: ASYNC110
+                await asyncio.sleep(BALANCE_PAUSE_S)
+
+    def _is_balancer(self) -> bool:
+        return self._active.get(self._node_id) == max(self._active.values(), default=-1)
+
+    async def _balance_one_step(self) -> bool:
+        """Return whether another step may be needed."""
+        try:
+            await self._context.store.get_owner()
+        except RemoteStorageError:
+            return True  # a moved partition would be unavailable until its old leader can upload a checkpoint
+        if count := await self._execute(plan_balance):
+            self.balance_change_count += count
+            logger.info("balanced partition leaders partitions=%d brokers=%d", count, len(self._active))
+        return count >= MAX_MOVES_PER_STEP
+
+    async def _execute(self, planner: Planner) -> int:
+        """Commit a planner's records and return their number."""
+
+        def plan(image: MetadataImage) -> ControllerResult[int]:
+            records = planner(image)
+            return ControllerResult(records, len(records))
+
+        size = sum(len(topic.partitions) for topic in self._context.image().topics_by_name.values())
+        return await self._controller.execute_without_timeout(plan, size=size)

@@ -1,0 +1,1 @@
+"""The HTTP server, with the metrics and health endpoints and the console."""

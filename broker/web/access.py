@@ -1,0 +1,153 @@
+"""Decides who sent an HTTP request and whether it is served. Imported only by a broker that uses a security feature.
+
+See docs/design/adr/0027-http-security.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import ssl
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+from odradek.broker.monitoring.security import BASIC, BEARER, CERTIFICATE, BrokerSecurity
+from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
+from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
+from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
+from odradek.broker.web.server import HttpError, HttpPeer, HttpUser, is_loopback
+from odradek.config.views import HTTP_LISTENER_NAME, HttpSecurityConfig
+
+MAX_PENDING_LOGINS = 24
+"""Logins that are being checked or delayed. It is below the server's connection limit, to leave room for probes."""
+MAX_PENDING_LOGINS_PER_HOST = 8
+
+
+class HttpAccessControl:
+    """Authenticates each request. Nothing is cached, so a changed credential applies to the next request.
+
+    Args:
+        config: The HTTP security settings.
+        security: The broker's users, certificates, authorizer and audit log.
+        is_loaded: Returns whether the credentials and ACLs have been loaded.
+    """
+
+    def __init__(self, *, config: HttpSecurityConfig, security: BrokerSecurity, is_loaded: Callable[[], bool]) -> None:
+        self._config = config
+        self._security = security
+        self._audit = security.audit
+        self._is_loaded = is_loaded
+        self._pending_logins: Counter[str] = Counter()  # by host
+        self._password_lock = asyncio.Lock()  # PBKDF2 may use one thread of the pool that also serves Kafka requests
+
+    def get_tls_context(self) -> ssl.SSLContext | None:
+        """Return the context for a new connection, or None if TLS is disabled or its stores are not loaded yet."""
+        return self._security.get_http_tls_context()
+
+    def record_handshake_failure(self, host: str, error: OSError) -> None:
+        """Audit a rejected client certificate. Other errors, such as a disconnect, are not login attempts."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            self._audit.record_failed_login(
+                listener=HTTP_LISTENER_NAME, mechanism=CERTIFICATE, host=host, reason=error.verify_message
+            )
+
+    async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
+        """Return the user who sent a request.
+
+        Args:
+            path: The request's path.
+            authorization: The Authorization header, or an empty string.
+            peer: The client's connection.
+
+        Raises:
+            HttpError: The request must not be served.
+        """
+        anonymous = HttpUser(host=peer.host, authorizer=self._security.authorizer)
+        if path in PROBE_PATHS:
+            return anonymous
+        if self._config.is_ssl_enabled and not peer.is_tls:
+            raise HttpError("403 Forbidden", "use https; only /healthz and /readyz are served without TLS")
+        if not self._security.is_secured() or (path == METRICS_PATH and self._config.is_metrics_open):
+            return anonymous
+        if not self._is_loaded():
+            raise HttpError("503 Service Unavailable", "the broker is starting; see /readyz")
+        user = HttpUser(await self._log_in(authorization, peer), peer.host, self._security.authorizer)
+        if path == METRICS_PATH and (missing := user.find_missing_describe_permission()) is not None:
+            name = CLUSTER_RESOURCE_NAME if missing == CLUSTER_DESCRIBE else WILDCARD
+            self._audit.record_decision(False, user.principal, peer.host, missing, name, -1)
+            reason = "metrics require DESCRIBE on the cluster and on all topics, groups and transactional ids"
+            raise HttpError("403 Forbidden", reason)
+        return user
+
+    async def _log_in(self, authorization: str, peer: HttpPeer) -> str:
+        """Return the client's principal, or raise HttpError."""
+        accepts_header = bool(self._security.verifiers) and not self._security.is_certificate_required()
+        if peer.certificate is not None and not (authorization and accepts_header):
+            mechanism, value = CERTIFICATE, ""
+        elif not accepts_header:
+            raise HttpError(
+                "403 Forbidden", "login requires a client certificate; passwords and tokens are not enabled"
+            )
+        elif not (peer.is_tls or self._config.allows_plaintext_login or is_loopback(peer.host)):
+            # Without a challenge, a browser does not ask for a password that it would send in clear text.
+            raise HttpError("403 Forbidden", "login requires https; set odradek.http.ssl.enable")
+        else:
+            scheme, _, value = authorization.partition(" ")
+            mechanism = scheme.upper()
+            if mechanism not in (BASIC, BEARER):
+                raise HttpError("401 Unauthorized", "login required")
+        pending = self._pending_logins
+        if pending.total() >= MAX_PENDING_LOGINS or pending[peer.host] >= MAX_PENDING_LOGINS_PER_HOST:
+            raise HttpError("429 Too Many Requests", "too many logins are in progress")
+        pending[peer.host] += 1
+        try:
+            return await self._verify_and_audit(mechanism, value.strip(), peer)
+        finally:
+            pending -= Counter({peer.host: 1})  # also removes a count of 0
+
+    async def _verify_and_audit(self, mechanism: str, value: str, peer: HttpPeer) -> str:
+        user = ""
+        try:
+            if mechanism == BASIC:
+                user, password = _parse_basic(value)
+                async with self._password_lock:
+                    principal = await self._try_each_listener(lambda each: each.verify_password(user, password))
+            elif mechanism == BEARER:
+                if value.endswith("."):  # a listener that accepts these may be less exposed than this server
+                    raise AuthenticationError("the token is unsigned")
+                principal = await self._try_each_listener(lambda each: each.verify_token(value), OAUTHBEARER)
+            else:
+                assert peer.certificate is not None
+                principal = self._security.map_certificate(peer.certificate)
+        except AuthenticationError as failure:
+            self._audit.record_failed_login(
+                listener=HTTP_LISTENER_NAME, mechanism=mechanism, host=peer.host, reason=str(failure), user=user
+            )
+            await asyncio.sleep(self._config.failure_delay_ms / 1000)
+            raise HttpError(
+                "403 Forbidden" if mechanism == CERTIFICATE else "401 Unauthorized", "login failed"
+            ) from None
+        self._audit.record_login(listener=HTTP_LISTENER_NAME, mechanism=mechanism, host=peer.host, principal=principal)
+        return principal
+
+    async def _try_each_listener(
+        self, verify: Callable[[CredentialVerifier], Awaitable[Identity]], mechanism: str | None = None
+    ) -> str:
+        """Return the principal from the first listener that accepts a credential, or raise AuthenticationError."""
+        reason = f"{mechanism} is not enabled"
+        for verifier in self._security.verifiers:
+            if mechanism is None or mechanism in verifier.mechanisms:
+                try:
+                    return (await verify(verifier)).principal
+                except AuthenticationError as failure:
+                    reason = str(failure)
+        raise AuthenticationError(reason)
+
+
+def _parse_basic(value: str) -> tuple[str, str]:
+    """Decode the user name and password of HTTP Basic authentication (RFC 7617)."""
+    try:
+        user, password = base64.b64decode(value, validate=True).decode().split(":", 1)
+    except ValueError:
+        raise AuthenticationError("malformed Basic credentials") from None
+    return user, password

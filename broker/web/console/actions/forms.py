@@ -1,0 +1,206 @@
+"""Form input, error messages, and the audit of each action."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+from urllib.parse import urlencode
+
+from tornado.httputil import HTTPInputError, parse_body_arguments
+
+from odradek.broker.metadata.image import TopicImage
+from odradek.broker.security.acl import TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
+from odradek.broker.web.console.client import QuotaExceeded
+from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.pagination import encode_path_segment
+from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
+from odradek.broker.web.server import HttpError, HttpResponse, text_response
+from odradek.config.durations import parse_iso_datetime_ms
+from odradek.protocol.errors import ErrorCode
+
+FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
+REQUEST_TIMEOUT_MS = 10_000
+INT32_MAX, INT64_MAX = 2**31 - 1, 2**63 - 1
+MAX_NAME_LENGTH = 4096
+"""Limit on a name or setting, well below the 32767 bytes of a protocol string."""
+
+_ERRORS = {int(error): error for error in ErrorCode}
+_EXPLANATIONS = {
+    ErrorCode.UNKNOWN_MEMBER_ID: "The group has active members. Stop all of its consumers, then apply again.",
+    ErrorCode.NON_EMPTY_GROUP: "The group has active members. Stop all of its consumers, then apply again.",
+    ErrorCode.TOPIC_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the topic.",
+    ErrorCode.GROUP_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the group.",
+    ErrorCode.REQUEST_TIMED_OUT: "The request timed out. It may still take effect, so check before you try again.",
+}
+
+
+class FormError(Exception):
+    """A reason to show the form again, and the name of the field that caused it, if any."""
+
+    def __init__(self, message: str, field: str = "") -> None:
+        super().__init__(message)
+        self.message = message
+        self.field = field
+
+
+class Form(dict[str, str]):
+    """The values of a form by field name. A missing field is an empty string."""
+
+    def __missing__(self, field: str) -> str:
+        return ""
+
+    def get_text(self, field: str) -> str:
+        """Return a name or setting without surrounding whitespace, or raise FormError if it is too long."""
+        if len(self[field]) > MAX_NAME_LENGTH:
+            raise FormError(f"Enter at most {MAX_NAME_LENGTH} characters.", field)
+        return self[field].strip()
+
+    def get_int(self, field: str, minimum: int, maximum: int, *, default: int | None = None) -> int:
+        """Return a whole number within inclusive bounds, or `default` if the field is empty. Raises FormError."""
+        text = self.get_text(field)
+        if not text and default is not None:
+            return default
+        try:
+            if minimum <= (value := int(text)) <= maximum:
+                return value
+        except ValueError:
+            pass
+        bounds = "" if maximum >= INT32_MAX else f" from {minimum} to {maximum}"
+        raise FormError(f"Enter a whole number{bounds or (f' of at least {minimum}' if minimum >= 0 else '')}.", field)
+
+    def get_time_ms(self, field: str) -> int:
+        """Return an ISO 8601 time (UTC by default) or a number as epoch milliseconds, or raise FormError."""
+        text = self.get_text(field)
+        time_ms = int(text) if text.isdecimal() else parse_iso_datetime_ms(text)
+        if time_ms is None or not 0 <= time_ms <= INT64_MAX:
+            raise FormError("Enter a time such as 2025-03-01 14:30:00, or milliseconds since 1970.", field)
+        return time_ms
+
+
+async def read_form(page: PageContext) -> Form:
+    """Parse the body of a POST request, or else the query. Raises HttpError (400 or 415)."""
+    request = page.request
+    if request.method == "POST" and not request.headers.get("Content-Type", "").startswith(FORM_CONTENT_TYPE):
+        raise HttpError("415 Unsupported Media Type", f"forms must be sent as {FORM_CONTENT_TYPE}")
+    data = request.body if request.method == "POST" else request.query.encode("latin-1")
+    return await page.run_in_executor(partial(_parse_form, data))
+
+
+def _parse_form(data: bytes) -> Form:
+    fields: dict[str, list[bytes]] = {}
+    try:
+        parse_body_arguments(FORM_CONTENT_TYPE, data, fields, {})
+        # Browsers submit every line break as CRLF.
+        return Form({name: values[-1].decode().replace("\r\n", "\n") for name, values in fields.items()})
+    except (HTTPInputError, UnicodeDecodeError):
+        raise HttpError("400 Bad Request", "the form is malformed or not UTF-8") from None
+
+
+async def handle_form(
+    page: PageContext,
+    form: Form,
+    submit: Callable[[], Awaitable[HttpResponse]],
+    template: str,
+    error: FormError | None = None,
+    **variables: object,
+) -> PageRenderers | HttpResponse:
+    """Return the redirect from `submit` for a POST request. Otherwise, or if that fails, show the form.
+
+    The template also receives `name`, `form` and `error` (from `submit`, or else the argument).
+    """
+    status = "200 OK"
+    if page.request.method == "POST":
+        try:
+            return await submit()
+        except FormError as failure:
+            error, status = failure.with_traceback(None), "422 Unprocessable Content"
+        except HttpError as failure:
+            error, status = FormError(f"The request failed: {failure}."), failure.status
+    return page.page(template, name=page.name, form=form, error=error, **variables)._replace(status=status)
+
+
+async def send_action(
+    page: PageContext,
+    action: str,
+    request: Any,
+    get_results: Callable[[Any], Iterable[Any]],
+    *,
+    details: Mapping[str, str],
+    node_id: int | None = None,
+) -> Any:
+    """Send the request that performs an action, and log and count its result.
+
+    Args:
+        page: The request for the form.
+        action: The action's name in the log and metrics.
+        request: The Kafka request.
+        get_results: Returns the parts of the response that have an error code.
+        details: Fields for the log. They must not contain record contents.
+        node_id: The broker to send the request to; None for this one.
+
+    Returns:
+        The response, which has no errors.
+
+    Raises:
+        FormError: The response has an error, or there was no response.
+        QuotaExceeded: The request was not sent.
+    """
+    outcome = "NO_RESPONSE"
+    try:
+        response = await page.client.request(request, node_id=node_id)
+        results = list(get_results(response))
+        failures = [result for result in results if result.error_code]
+        outcome = _ERRORS[failures[0].error_code].name if failures else ErrorCode.NONE.name
+    except QuotaExceeded:
+        outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
+        raise
+    except HttpError as error:
+        raise FormError(f"No response: {error}. The action may still take effect, so check before you retry.") from None
+    finally:
+        page.components.audit.record_console_action(
+            action, principal=page.user.principal, host=page.user.host, error=outcome, details=details
+        )
+    if failures:
+        applied_count = len(results) - len(failures)
+        note = f" The other {applied_count} of {len(results)} partitions were changed." if applied_count else ""
+        raise FormError(describe_error(failures[0]) + note)
+    return response
+
+
+def describe_error(result: Any) -> str:
+    """Explain the error code, and any error message, in a part of a response."""
+    error = _ERRORS[result.error_code]
+    return f"{_EXPLANATIONS.get(error) or getattr(result, 'error_message', None) or error.text} ({error.name})"
+
+
+def find_denial(page: PageContext, permission: Permission, name: str) -> str:
+    """Return why the user cannot use a form that needs a permission on a resource, or an empty string."""
+    if not page.user.has_data_access:
+        return NO_DATA_ACCESS_REASON
+    if page.user.is_authorized(permission, name):
+        return ""
+    operation, resource_type = AclOperation(permission.operation).name, ResourceType(permission.resource_type).name
+    return f"{page.user.principal} needs the {operation} permission on the {resource_type.lower()} {name} for this."
+
+
+def require_topic(page: PageContext) -> TopicImage:
+    """Return the topic in the path, or raise HttpError (404) if it does not exist or the user may not describe it."""
+    topic = page.client.image.topics_by_name.get(page.name)
+    if not page.user.is_authorized(TOPIC_DESCRIBE, page.name, is_audited=True) or topic is None:
+        raise HttpError("404 Not Found", "topic not found")
+    return topic
+
+
+def check_topic_id(form: Form, topic: TopicImage) -> None:
+    """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
+    if form["topic_id"] != topic.topic_id.hex():
+        raise FormError("The topic was deleted and created again after you opened this page. Nothing was changed.")
+
+
+def redirect(*segments: str, **query: object) -> HttpResponse:
+    """Redirect to a console path. The segments are escaped, so the target is never another site."""
+    location = "/" + "/".join(map(encode_path_segment, segments))
+    return text_response("done", "303 See Other")._replace(
+        location=location + (f"?{urlencode(query)}" if query else "")
+    )

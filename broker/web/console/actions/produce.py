@@ -1,0 +1,90 @@
+"""The form that produces one record."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+from odradek.broker.metadata.image import TopicImage
+from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
+from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
+from odradek.broker.web.console.actions.forms import (
+    REQUEST_TIMEOUT_MS,
+    Form,
+    FormError,
+    find_denial,
+    handle_form,
+    read_form,
+    redirect,
+    require_topic,
+    send_action,
+)
+from odradek.broker.web.console.actions.topics import INTERNAL_TOPIC_REASON
+from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.server import HttpResponse
+from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.partitioner import partition_for_key
+
+ACKS_ALL = -1
+MAX_HEADERS = 1000
+
+
+async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
+    """Handle /topics/NAME/produce."""
+    topic, form = require_topic(page), await read_form(page)
+
+    async def submit() -> HttpResponse:
+        now_ms = page.components.clock.now_ms()
+        partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms))
+        data = TopicProduceData(
+            topic_id=topic.topic_id, partition_data=[PartitionProduceData(index=partition, records=batch)]
+        )
+        response = await send_action(
+            page,
+            "produce",
+            ProduceRequest(acks=ACKS_ALL, timeout_ms=REQUEST_TIMEOUT_MS, topic_data=[data]),
+            lambda response: response.responses[0].partition_responses,
+            details={"topic": topic.name, "partition": str(partition)},
+            node_id=page.client.find_leader(topic.name, partition),
+        )
+        offset = response.responses[0].partition_responses[0].base_offset
+        return redirect("topics", topic.name, "produce", produced_partition=partition, produced_offset=offset)
+
+    return await handle_form(
+        page,
+        form,
+        submit,
+        "produce.html",
+        partition_count=len(topic.partitions),
+        may_read=page.user.is_authorized(TOPIC_READ, topic.name),
+        denial=INTERNAL_TOPIC_REASON if topic.name in INTERNAL_TOPICS else find_denial(page, TOPIC_WRITE, topic.name),
+    )
+
+
+def build_record(form: Form, topic: TopicImage, now_ms: int) -> tuple[int, bytes]:
+    """Return the partition and the batch of a form's record, or raise FormError. Call this in an executor."""
+    key = _decode_field(form, "key") if form["key"] else None
+    if form["tombstone"] and form["value"]:
+        raise FormError("A tombstone has no value. Clear the value or the Tombstone box.", "value")
+    value = None if form["tombstone"] else _decode_field(form, "value")
+    headers: list[tuple[str, bytes | None]] = []
+    for line in filter(str.strip, form["headers"].split("\n")):
+        name, separator, text = line.partition(":")
+        if not separator or not name.strip() or len(headers) == MAX_HEADERS:
+            raise FormError(f"Enter up to {MAX_HEADERS} headers, one per line, as name: value.", "headers")
+        headers.append((name.strip(), text.strip().encode()))
+    count = len(topic.partitions)
+    default = random.randrange(count) if key is None else partition_for_key(key, count)
+    partition = form.get_int("partition", 0, count - 1, default=default)
+    timestamp_ms = form.get_time_ms("timestamp") if form["timestamp"].strip() else now_ms
+    return partition, bytes(build_batch([(key, value, headers)], timestamp=timestamp_ms))
+
+
+def _decode_field(form: Form, field: str) -> bytes:
+    if form[f"{field}_format"] != "hex":
+        return form[field].encode()
+    try:
+        return bytes.fromhex(form[field])
+    except ValueError:
+        raise FormError("Enter pairs of hexadecimal digits, such as 00 ff 2a.", field) from None

@@ -1,0 +1,207 @@
+"""A topic's settings with their sources, and the form that changes or reverts one of them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from odradek.broker.metadata.image import TOPIC_RESOURCE
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS
+from odradek.broker.web.console.actions.forms import (
+    INT64_MAX,
+    FormError,
+    check_topic_id,
+    describe_error,
+    find_denial,
+    handle_form,
+    read_form,
+    redirect,
+    require_topic,
+    send_action,
+)
+from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.formatting import format_bytes, format_milliseconds
+from odradek.broker.web.server import HttpError, HttpResponse
+from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, OneOf
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import TOPIC_KEYS
+from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
+from odradek.protocol.messages.incremental_alter_configs import (
+    AlterableConfig,
+    AlterConfigsResource,
+    IncrementalAlterConfigsRequest,
+)
+
+SOURCE_LABELS: dict[int, str] = {
+    ConfigSource.DYNAMIC_TOPIC: "topic override",
+    ConfigSource.DYNAMIC_BROKER: "dynamic broker setting",
+    ConfigSource.DYNAMIC_DEFAULT_BROKER: "dynamic cluster default",
+    ConfigSource.STATIC_BROKER: "broker config file",
+    ConfigSource.DEFAULT: "default",
+}
+COMMON_SETTINGS = (
+    "cleanup.policy",
+    "max.message.bytes",
+    "retention.bytes",
+    "retention.ms",
+    "segment.bytes",
+    "segment.ms",
+)
+"""These are listed first."""
+
+
+class Setting(NamedTuple):
+    """A topic setting.
+
+    Attributes:
+        key: Its definition.
+        value: The effective value.
+        source: The label of the value's source.
+        is_override: Whether it is set on the topic.
+        synonyms: The name, value and source label of each setting that can supply the value, by precedence.
+        inherited_value: The value without the topic's override.
+    """
+
+    key: ConfigKey
+    value: str
+    source: str
+    is_override: bool
+    synonyms: list[tuple[str, str, str]]
+    inherited_value: str
+
+    @property
+    def choices(self) -> tuple[str, ...]:
+        """All valid values, if there are only a few."""
+        if self.key.type is ConfigType.BOOLEAN:
+            return ("true", "false")
+        return self.key.validator.choices if isinstance(self.key.validator, OneOf) else ()
+
+    def explain(self, value: str) -> str:
+        """Return a size or duration in readable units, or an empty string."""
+        name = self.key.name
+        if value == str(INT64_MAX) or (value == "-1" and name.endswith(("retention.ms", "retention.bytes"))):
+            return "no limit"
+        if value == "-2" and name.startswith("local."):
+            return f"same as {name.removeprefix('local.')}"
+        if not value.isdecimal() or int(value) < 1000:
+            return ""
+        if name.endswith(".ms"):
+            return format_milliseconds(int(value))
+        return format_bytes(int(value)) if name.endswith(".bytes") else ""
+
+
+async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
+    """Handle /topics/NAME/settings. With the parameter `setting`, it is the form for that setting."""
+    topic, form = require_topic(page), await read_form(page)
+    denial = find_denial(page, TOPIC_ALTER_CONFIGS, topic.name)
+    settings = await describe_settings(page)
+    if settings is None:
+        reason = f"{page.user.principal} needs the DESCRIBE_CONFIGS permission on the topic {topic.name} for this."
+        return page.page("settings.html", name=topic.name, settings=None, denial=reason)._replace(
+            status="403 Forbidden"
+        )
+    if page.request.method != "POST" and not form["setting"]:
+        return page.page("settings.html", name=topic.name, settings=settings, saved=form["saved"], denial=denial)
+    setting = settings.get(form["setting"])
+    if setting is None:
+        raise HttpError("404 Not Found", "setting not found")
+    if page.request.method != "POST":
+        form["value"] = setting.value
+    name, is_revert = setting.key.name, form["operation"] == "revert"
+
+    async def submit() -> HttpResponse:
+        check_topic_id(form, topic)
+        value = setting.inherited_value if is_revert else form.get_text("value")
+        warning = find_data_loss(name, value, {key: each.value for key, each in settings.items()})
+        change = f"{name}={value}"
+        if warning and form["confirmed"] != change:  # a confirmation does not carry over to another value
+            form["change"] = change
+            raise FormError(warning, "confirmed")
+        operation = AlterConfigOpType.DELETE if is_revert else AlterConfigOpType.SET
+        config = AlterableConfig(name=name, config_operation=operation, value=None if is_revert else value)
+        resource = AlterConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=topic.name, configs=[config])
+        await send_action(
+            page,
+            "revert_setting" if is_revert else "change_setting",
+            IncrementalAlterConfigsRequest(resources=[resource]),
+            lambda response: response.responses,
+            details={"topic": topic.name, "setting": name, "old": setting.value, "new": value},
+        )
+        return redirect("topics", topic.name, "settings", saved=name)
+
+    return await handle_form(page, form, submit, "setting.html", topic=topic, setting=setting, denial=denial)
+
+
+async def describe_settings(page: PageContext) -> dict[str, Setting] | None:
+    """Return the topic's settings by name, or None if the user may not describe them.
+
+    Raises:
+        HttpError: The broker is not ready, or the topic has just been deleted (503).
+    """
+    resource = DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=page.name, configuration_keys=None)
+    (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource]))).results
+    if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        return None
+    if result.error_code:
+        raise HttpError("503 Service Unavailable", describe_error(result))
+    entries = sorted(
+        (entry for entry in result.configs if entry.name in TOPIC_KEYS),
+        key=lambda entry: (entry.name not in COMMON_SETTINGS, entry.name),
+    )
+    resolver = page.components.get_config_resolver()
+    return {entry.name: _to_setting(entry, resolver) for entry in entries}
+
+
+def _to_setting(entry: Any, resolver: ConfigResolver) -> Setting:
+    # The synonyms of DescribeConfigs are incomplete. As in Kafka, they hide that log.retention.hours is in effect.
+    key, value, is_override = (
+        TOPIC_KEYS[entry.name],
+        entry.value or "",
+        entry.config_source == ConfigSource.DYNAMIC_TOPIC,
+    )
+    inherited_value = resolver.resolve(key.name, {}).text or ""
+    synonyms = [(each.name, each.text or "", SOURCE_LABELS[each.source]) for each in resolver.list_all_synonyms(key)]
+    synonyms = synonyms or [(key.name, inherited_value, SOURCE_LABELS[ConfigSource.DEFAULT])]
+    if is_override:
+        synonyms.insert(0, (key.name, value, SOURCE_LABELS[ConfigSource.DYNAMIC_TOPIC]))
+    _, _, source = synonyms[0]
+    return Setting(
+        key=key, value=value, source=source, is_override=is_override, synonyms=synonyms, inherited_value=inherited_value
+    )
+
+
+def find_data_loss(name: str, value: str, current: Mapping[str, str]) -> str:
+    """Return which records a change makes the broker delete, or an empty string.
+
+    Args:
+        name: The topic setting.
+        value: Its new value. An invalid one deletes nothing, because the broker rejects it.
+        current: The effective values of all settings before the change.
+    """
+    try:
+        old, new = TOPIC_KEYS[name].parse(current[name]), TOPIC_KEYS[name].parse(value)
+    except InvalidConfig:
+        return ""
+    policies = TOPIC_KEYS["cleanup.policy"].parse(current["cleanup.policy"])
+    if name == "cleanup.policy":
+        losses = {
+            "compact": "Compaction will delete every record that has a newer one with the same key, or has no key.",
+            "delete": "Records beyond retention.ms or retention.bytes will be deleted, even the latest of each key.",
+        }
+        return " ".join(loss for policy, loss in losses.items() if policy in new and policy not in old)
+    if name == "remote.storage.enable" and old and not new:
+        return "The records that are only in the remote tier will be deleted."
+    if (
+        name in ("retention.ms", "retention.bytes")
+        and "delete" in policies
+        and 0 <= new < (old if old >= 0 else math.inf)
+    ):
+        if name == "retention.ms":
+            return f"Segments whose newest record is older than {format_milliseconds(new)} will be deleted."
+        return f"The oldest segments of each partition that is larger than {format_bytes(new)} will be deleted."
+    if name in ("delete.retention.ms", "min.compaction.lag.ms") and "compact" in policies and new < old:
+        return f"Compaction will delete {'tombstones' if name.startswith('delete') else 'replaced records'} sooner."
+    return ""

@@ -1,0 +1,161 @@
+"""Sends Kafka requests as the user of an HTTP request, so that ACLs, quotas, limits and the audit log apply."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable
+from functools import partial
+from math import ceil
+from time import monotonic
+from typing import Any
+
+from odradek.broker.api.forwarding import ForwardingError
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.security.acl import TOPIC_DESCRIBE
+from odradek.broker.web.server import HttpError, HttpUser
+from odradek.protocol.api_keys import VERSIONS
+from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.headers import encode_request_header
+from odradek.protocol.messages import RESPONSES
+from odradek.protocol.messages.fetch import FetchRequest
+from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
+from odradek.storage.types import TopicPartition
+
+CLIENT_ID = "odradek-console"
+UNAVAILABLE = "503 Service Unavailable"
+MAX_THROTTLE_WAIT_S = 1.0
+"""A longer wait would let a throttled user occupy the slots for pages and searches, which all users share."""
+_CORRELATION_ID_BYTES = 4
+
+
+class QuotaExceeded(HttpError):
+    """A request was not sent, because its user is throttled."""
+
+
+class Throttles:
+    """Delays throttled users. The broker would mute their connections, but each console request has its own."""
+
+    def __init__(self) -> None:
+        self._deadlines_s: dict[Hashable, float] = {}
+
+    def add(self, key: Hashable, throttle_ms: int) -> None:
+        """Record the throttle time of a response, and drop the throttles that have ended."""
+        if throttle_ms > 0:
+            now_s = monotonic()
+            self._deadlines_s = {each: end_s for each, end_s in self._deadlines_s.items() if end_s > now_s}
+            self._deadlines_s[key] = max(self._deadlines_s.get(key, 0.0), now_s + throttle_ms / 1000)
+
+    async def wait(self, key: Hashable) -> None:
+        """Wait for a short throttle to end, or raise QuotaExceeded."""
+        wait_s = self._deadlines_s.get(key, 0.0) - monotonic()
+        if wait_s > MAX_THROTTLE_WAIT_S:
+            raise QuotaExceeded("429 Too Many Requests", f"your quota is exceeded; try again in {ceil(wait_s)} seconds")
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
+
+
+class ConsoleClient:
+    """A Kafka client for one HTTP request. It never retries, and its requests may run concurrently.
+
+    Args:
+        components: The broker.
+        user: The sender of the HTTP request.
+        run_in_executor: Encodes requests and decodes responses.
+        throttles: Shared by all HTTP requests.
+    """
+
+    def __init__(
+        self, components: MonitoredComponents, user: HttpUser, run_in_executor: RunInExecutor, throttles: Throttles
+    ) -> None:
+        self._components = components
+        self._user = user
+        self._run_in_executor = run_in_executor
+        self._throttles = throttles
+
+    @property
+    def image(self) -> MetadataImage:
+        """The current metadata, not filtered by ACLs. Raises HttpError (503) while the broker is starting."""
+        coordinators = self._components.get_coordinators()
+        if coordinators is None:
+            raise HttpError(UNAVAILABLE, "the broker is not ready")
+        return coordinators.image
+
+    async def request(self, message: Any, *, node_id: int | None = None, version: int | None = None) -> Any:
+        """Send a request and return the decoded response, which may contain error codes.
+
+        Args:
+            message: A request from `odradek.protocol.messages`.
+            node_id: The broker; None for this one. Other brokers accept only `forwarding.FORWARDED_APIS`.
+            version: The API version; None for the latest, which may identify topics by id instead of by name.
+
+        Raises:
+            HttpError: The broker is not ready, is unreachable or did not respond (503). The request may take effect.
+            QuotaExceeded: That broker has throttled the user's requests to this API.
+        """
+        components = self._components
+        forwarder = components.get_forwarder() if components.lifecycle.current_phase == "running" else None
+        if forwarder is None:
+            raise HttpError(UNAVAILABLE, "the broker is not ready")
+        peer_id = None if node_id == components.config.node_id else node_id
+        throttle_key = self._user.principal, peer_id, message.API_KEY
+        await self._throttles.wait(throttle_key)
+        api_version = message.MAX_VERSION if version is None else version
+        # A search sends hundreds of fetches, whose records are not copied. A thread would cost more than it saves.
+        run = _run_inline if isinstance(message, FetchRequest) else self._run_in_executor
+        try:
+            frame = await forwarder.send(
+                await run(partial(_encode_request, message, api_version)),
+                principal=self._user.principal,
+                host=self._user.host,
+                node_id=peer_id,
+            )
+        except ForwardingError as error:
+            raise HttpError(UNAVAILABLE, str(error)) from error
+        response = await run(partial(_decode_response, message, api_version, frame))
+        self._throttles.add(throttle_key, getattr(response, "throttle_time_ms", 0))
+        return response
+
+    def find_leader(self, topic: str, partition: int) -> int:
+        """Return the node id of a partition's leader.
+
+        Raises:
+            HttpError: The partition does not exist or the user may not describe it (404), or it has no leader (503).
+        """
+        state = self.image.partition(TopicPartition(topic, partition))
+        if state is None or not self._user.is_authorized(TOPIC_DESCRIBE, topic):
+            raise HttpError("404 Not Found", "partition not found")
+        if state.leader == NO_LEADER:
+            raise HttpError(UNAVAILABLE, f"partition {partition} has no leader")
+        return state.leader
+
+    async def find_coordinator(self, group_id: str) -> int:
+        """Return the node id of a group's coordinator. Like FindCoordinator, this may create the offsets topic.
+
+        Raises:
+            HttpError: The user may not describe the group (404), or the coordinator is unavailable (503).
+        """
+        (coordinator,) = (await self.request(FindCoordinatorRequest(coordinator_keys=[group_id]))).coordinators
+        if coordinator.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED:
+            raise HttpError("404 Not Found", "group not found")
+        if coordinator.error_code:
+            raise HttpError(UNAVAILABLE, "the group coordinator is not available")
+        return int(coordinator.node_id)
+
+
+async def _run_inline(call: Callable[[], Any]) -> Any:
+    return call()
+
+
+def _encode_request(message: Any, version: int) -> bytes:
+    return encode_request_header(message.API_KEY, version, 0, CLIENT_ID) + encode_bytes(message, version)
+
+
+def _decode_response(request: Any, version: int, frame: bytes) -> Any:
+    position = _CORRELATION_ID_BYTES
+    if version >= VERSIONS[request.API_KEY].flexible_since:
+        position = read_tags(frame, position, len(frame))[1]
+    return decode(RESPONSES[request.API_KEY], version, frame, position)

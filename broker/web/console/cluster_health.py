@@ -1,0 +1,34 @@
+"""Gathers the problems and the request errors of all brokers, so that any broker's console shows the whole cluster."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from odradek.broker.web.console.context import PageContext
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.model import RequestErrorRow, Visibility
+from odradek.broker.web.console.peers import read_from_all
+from odradek.broker.web.console.readers.diagnosis import diagnose, read_issues
+from odradek.broker.web.console.readers.health import DIAGNOSED_ISSUES
+from odradek.broker.web.console.readers.request_errors import read_request_errors, select_shown_errors
+
+
+async def gather_issues(page: PageContext) -> None:
+    """Find the problems that the user of `page` may see, for `read_broker_summary` during the current request."""
+    if page.components.cluster is None:
+        DIAGNOSED_ISSUES.set((page.user, await diagnose(page.components, page.user)))
+        return
+    by_node, silent_ids = await read_from_all(page, read_issues)
+    del by_node[page.components.config.node_id]
+    issues = await diagnose(page.components, page.user)
+    issues += (issue._replace(node_id=node_id) for node_id, found in sorted(by_node.items()) for issue in found)
+    for node_id in silent_ids:
+        finding = Finding(Problem.BROKER_SILENT, f"The problems of broker {node_id} are unknown")
+        issues += filter(None, [finding.to_issue(page.user, Visibility.RESOURCES)])
+    DIAGNOSED_ISSUES.set((page.user, issues))
+
+
+async def gather_request_errors(page: PageContext) -> tuple[RequestErrorRow, ...]:
+    """Return the recent request errors of all brokers that the user of `page` may see."""
+    by_node, _ = await read_from_all(page, read_request_errors)
+    return select_shown_errors(chain.from_iterable(by_node.values()))

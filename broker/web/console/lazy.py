@@ -1,0 +1,85 @@
+"""Registers the console routes and imports their implementation on first use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.health_sampling import sample_health
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.gc_tuning import GcGuard
+from odradek.broker.web import policy
+from odradek.broker.web.console import ASSET_CONTENT_TYPES
+from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, HttpRoutes
+
+if TYPE_CHECKING:
+    from odradek.broker.web.console.pages import ConsolePages
+
+FORM_PATHS = ("/new-topic", "/topics/", "/groups/")
+PATHS = ("/", "/status.json", "/topics", "/groups", *FORM_PATHS, *ASSET_CONTENT_TYPES)
+"""The top-level paths. The table in `pages.py` maps them and the paths below them to pages."""
+MAX_CONCURRENT_REQUESTS = 32
+"""Half of the server's connections, which leaves room for probes and scrapes."""
+NOT_FOUND_HINT = "try /, /metrics, /healthz or /readyz"
+
+
+class LazyConsolePages:
+    """Loads ConsolePages in an executor on first use and delegates requests to it.
+
+    Args:
+        components: The broker components to report on.
+        run_in_executor: Runs a blocking call off the event loop.
+        gc_guard: Defers garbage collection while a request is handled.
+    """
+
+    def __init__(self, components: MonitoredComponents, run_in_executor: RunInExecutor, gc_guard: GcGuard) -> None:
+        self._components = components
+        self._run_in_executor = run_in_executor
+        self._gc_guard = gc_guard
+        self._pages: ConsolePages | None = None
+        self._request_count = 0
+
+    def routes(self) -> HttpRoutes:
+        """Return the console handlers by path."""
+        return dict.fromkeys(PATHS, self._serve)
+
+    async def check_health(self) -> None:
+        """Add to the health history. A large broker runs the whole diagnosis, so that no page has to wait for it."""
+        components = self._components
+        if components.lifecycle.current_phase != "running":
+            return
+        if components.is_large:
+            with self._gc_guard():
+                await (await self._load_pages()).prepare()
+            return
+        await sample_health(components)
+        if components.lag_history.has_lag():
+            await components.read_lag()  # samples the end offsets, or records with old timestamps would look like a lag
+
+    async def _serve(self, request: HttpRequest) -> HttpResponse:
+        request = policy.admit(
+            request, data_access=self._components.config.http_data_access, allowed_hosts=self._list_allowed_hosts()
+        )
+        if self._request_count >= MAX_CONCURRENT_REQUESTS:
+            raise HttpError("429 Too Many Requests", "too many console requests are in progress")
+        self._request_count += 1
+        try:
+            with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
+                return await (await self._load_pages()).serve(request)
+        finally:
+            self._request_count -= 1
+
+    def _list_allowed_hosts(self) -> list[str]:
+        config, listeners = self._components.config, self._components.socket_server.bound_listeners()
+        hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
+        return hosts if config.http_listener is None else [*hosts, config.http_listener[0]]
+
+    async def _load_pages(self) -> ConsolePages:
+        if self._pages is None:
+            self._pages = await self._run_in_executor(self._import_pages)
+        return self._pages
+
+    def _import_pages(self) -> ConsolePages:
+        from odradek.broker.web.console.pages import ConsolePages
+
+        return ConsolePages(self._components, self._run_in_executor)

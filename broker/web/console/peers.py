@@ -1,0 +1,164 @@
+"""Runs a reader on another broker of the cluster, as the user of the page.
+
+Kafka's APIs do not expose segments, lag history or rebalance reasons, so the broker that has the state runs the same
+reader as for its own pages and returns the model as JSON. The call travels in an Envelope (`api.forwarding`), and the
+reader applies the user's ACLs. Named tuples are sent as arrays, so both brokers must run the same version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from enum import Enum
+from functools import cache, partial
+from operator import attrgetter
+from types import NoneType, UnionType
+from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+
+from odradek import __version__
+from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.web.console.client import UNAVAILABLE
+from odradek.broker.web.console.context import PageContext
+from odradek.broker.web.console.readers.diagnosis import read_issues
+from odradek.broker.web.console.readers.groups import read_group, read_groups, read_record_timestamps
+from odradek.broker.web.console.readers.request_errors import read_request_errors
+from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
+from odradek.broker.web.console.readers.retention import read_retention
+from odradek.broker.web.server import HttpError, HttpUser
+
+T = TypeVar("T")
+Reader = Callable[..., Awaitable[T]]
+"""Takes the components, the user and scalars or lists of them. Its annotations define the encoding."""
+
+READERS: dict[str, Reader[Any]] = {
+    reader.__name__: reader
+    for reader in (
+        read_group,
+        read_groups,
+        read_hosted_topics,
+        read_inventory,
+        read_issues,
+        read_record_timestamps,
+        read_request_errors,
+        read_retention,
+        read_topic,
+    )
+}
+MAX_CALL_BYTES = 65_536
+TIMEOUT_S = 3.0
+"""A page that asks all brokers is shown without those that take longer."""
+
+
+async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: object) -> T:
+    """Run one of READERS on a broker, which may be this one.
+
+    Raises:
+        HttpError: The reader raised it, or the broker is unavailable (503).
+    """
+    components, user = page.components, page.user
+    if node_id == components.config.node_id:
+        return await reader(components, user, *args)
+    if (forwarder := components.get_forwarder()) is None:
+        raise HttpError(UNAVAILABLE, "the broker is not ready")
+    call = CONSOLE_READ_PREFIX + json.dumps([__version__, reader.__name__, *args]).encode()
+    try:
+        reply = await forwarder.send(call, principal=user.principal, host=user.host, node_id=node_id)
+    except ForwardingError as error:
+        raise HttpError(UNAVAILABLE, str(error)) from error
+    return await page.run_in_executor(partial(decode_reply, reader, reply))
+
+
+async def read_from_all(page: PageContext, reader: Reader[T], *args: object) -> tuple[dict[int, T], list[int]]:
+    """Run one of READERS on this broker and on every other live one.
+
+    Returns:
+        The results by node id, this broker's first, and the ids of the brokers that did not return one.
+    """
+    components = page.components
+    results = {components.config.node_id: await reader(components, page.user, *args)}
+    if components.cluster is None or components.lifecycle.current_phase != "running":
+        return results, []
+    peer_ids = sorted({broker.broker_id for broker in page.client.image.unfenced_brokers()} - results.keys())
+
+    async def read_peer(node_id: int) -> None:
+        with suppress(HttpError, TimeoutError):
+            async with asyncio.timeout(TIMEOUT_S):
+                results[node_id] = await read_from(page, node_id, reader, *args)
+
+    await asyncio.gather(*map(read_peer, peer_ids))
+    return results, [node_id for node_id in peer_ids if node_id not in results]
+
+
+async def serve_read(components: MonitoredComponents, call: bytes, principal: str, host: str) -> bytes:
+    """Run the reader that another broker has called, and return the reply for `decode_reply`."""
+    user = HttpUser(principal, host, None if components.security is None else components.security.authorizer)
+    try:
+        reader, args = _parse_call(call)
+        reply = ["", await reader(components, user, *args)]
+    except HttpError as error:
+        reply = [error.status, str(error)]
+    return await components.executors.run_io(
+        HTTP_EXECUTOR, lambda: json.dumps(reply, default=attrgetter("value")).encode()
+    )
+
+
+def _parse_call(call: bytes) -> tuple[Reader[Any], list[object]]:
+    """Check the call, which any client can send if the cluster has no authorizer."""
+    with suppress(ValueError, TypeError, KeyError, RecursionError):
+        caller_version, name, *args = json.loads(call[:MAX_CALL_BYTES])
+        if caller_version != __version__:
+            raise HttpError(UNAVAILABLE, "the brokers run different versions of Odradek")
+        hints = list(get_type_hints(READERS[name]).values())[2:-1]
+        if all(_has_type(arg, hint) for arg, hint in zip(args, hints, strict=True)):
+            return READERS[name], args
+    raise HttpError("400 Bad Request", "malformed console request")
+
+
+def _has_type(value: object, hint: Any) -> bool:
+    if get_origin(hint) is list:
+        return isinstance(value, list) and all(isinstance(item, get_args(hint)) for item in value)
+    return isinstance(value, hint)
+
+
+def decode_reply(reader: Reader[T], reply: bytes) -> T:
+    """Rebuild the result of `reader` from the reply of `serve_read`, or raise the HttpError that it contains."""
+    status, value = json.loads(reply)
+    if status:
+        raise HttpError(status, value)
+    result: T = _decode(get_type_hints(reader)["return"], value)
+    return result
+
+
+def _decode(hint: Any, value: Any) -> Any:
+    if value is None or _is_scalar(hint):
+        return value
+    origin, args = get_origin(hint), get_args(hint)
+    if origin in (Union, UnionType):
+        return _decode(next(arg for arg in args if arg is not NoneType), value)
+    if origin is dict:
+        return {key: _decode(args[1], item) for key, item in value.items()}
+    if origin is list or Ellipsis in args:
+        return origin(_decode(args[0], item) for item in value)
+    if origin is tuple:
+        return tuple(map(_decode, args, value))
+    if issubclass(hint, Enum):
+        return hint(value)
+    for position, field_hint in _find_nested_fields(hint):
+        value[position] = _decode(field_hint, value[position])
+    return hint._make(value)
+
+
+@cache
+def _is_scalar(hint: Any) -> bool:
+    origin = get_origin(hint)
+    if origin in (Union, UnionType):
+        return all(map(_is_scalar, get_args(hint)))
+    return origin is Literal or hint in (bool, int, float, str, NoneType)
+
+
+@cache
+def _find_nested_fields(row_type: type) -> list[tuple[int, Any]]:
+    return [(position, hint) for position, hint in enumerate(get_type_hints(row_type).values()) if not _is_scalar(hint)]

@@ -1,0 +1,166 @@
+"""Runs the checks that need history or a scan, and gathers the problems of the other brokers.
+
+The findings do not depend on the user, so concurrent and closely following requests share them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usage
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
+from odradek.broker.monitoring.health_sampling import sample_health
+from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.web.console.diagnosis.groups import check_consumption, check_rebalances, check_uncommitted
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
+from odradek.broker.web.console.diagnosis.transactions import HANGING_GRACE_MS, check_hanging, check_long_running
+from odradek.broker.web.console.diagnosis.trends import check_trends
+from odradek.broker.web.console.formatting import (
+    format_bytes,
+    format_duration,
+    format_partitions,
+    format_time_until,
+)
+from odradek.broker.web.console.model import HealthIssue, Visibility
+from odradek.broker.web.console.readers.diagnosis_snapshots import (
+    ConsumptionReader,
+    read_active_transactions,
+    read_open_transactions,
+)
+from odradek.broker.web.console.readers.health import check_broker
+from odradek.broker.web.server import HttpUser
+
+CACHE_NS = 1_000_000_000
+BACKGROUND_REFRESH_NS = 10_000_000_000
+MAX_STALE_NS = 90_000_000_000
+"""A page of a large broker shows findings up to this age, which exceeds the interval of their periodic refresh."""
+MAX_PEER_ISSUES = 2_000
+MAX_MEMORY_USAGE = 0.9
+MAX_DESCRIPTOR_USAGE = 0.8
+UPLOAD_BACKLOG_MS = 30 * 60_000
+BLOCKED_DELIVERY_MS = 30 * 86_400_000
+
+
+@dataclass
+class _Cache:
+    refresh: asyncio.Task[None] | None = None
+    refreshed_ns: float = -math.inf
+    findings: list[Finding] = field(default_factory=list)
+
+
+_caches: WeakKeyDictionary[MonitoredComponents, _Cache] = WeakKeyDictionary()
+
+
+async def diagnose(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
+    """Return the problems in `components` that `user` may see, except for those of `check_broker`."""
+    cache = _caches.setdefault(components, _Cache())
+    age_ns = components.clock.monotonic_ns() - cache.refreshed_ns
+    if age_ns >= (MAX_STALE_NS if components.is_large else CACHE_NS):
+        await asyncio.shield(start_diagnosis(components))
+    elif age_ns >= BACKGROUND_REFRESH_NS:
+        start_diagnosis(components)
+    return await _to_issues(cache.findings, user)
+
+
+def start_diagnosis(components: MonitoredComponents) -> asyncio.Task[None]:
+    """Return the task that refreshes the findings for `components`, starting one unless it is running."""
+    cache = _caches.setdefault(components, _Cache())
+
+    async def refresh() -> None:
+        cache.findings = await _find_problems(components)
+        cache.refreshed_ns = components.clock.monotonic_ns()
+
+    if cache.refresh is None or cache.refresh.done():
+        cache.refresh = components.console_tasks.spawn("diagnosis", refresh())
+    return cache.refresh
+
+
+async def read_issues(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
+    """Return all problems in `components` that `user` may see, for the console of another broker."""
+    issues = await _to_issues(list(check_broker(components)), user) + await diagnose(components, user)
+    return issues[:MAX_PEER_ISSUES]
+
+
+async def _to_issues(findings: list[Finding], user: HttpUser) -> list[HealthIssue]:
+    visibility = get_visibility(user)
+    return [issue async for finding in sliced(findings) if (issue := finding.to_issue(user, visibility)) is not None]
+
+
+async def _find_problems(components: MonitoredComponents) -> list[Finding]:
+    coordinators = components.get_coordinators()
+    if coordinators is None or components.lifecycle.current_phase != "running":
+        return []
+    current = await sample_health(components)
+    return [
+        *check_trends([*components.health_history.samples, current]),
+        *await components.executors.run_io(HTTP_EXECUTOR, _check_process),
+        *await _check_partitions(components),
+        *await _check_coordinators(components, coordinators),
+    ]
+
+
+def _check_process() -> list[Finding]:
+    """Check the memory and the file descriptors. Blocks while reading /proc."""
+    resident_bytes, fd_count = read_process_usage()
+    findings = []
+    if resident_bytes > MAX_MEMORY_USAGE * (limit := memory_limit_bytes()):
+        message = f"The broker uses {format_bytes(resident_bytes)} of its memory limit of {format_bytes(limit)}"
+        findings.append(Finding(Problem.LOW_MEMORY, message, Visibility.CLUSTER))
+    if fd_count > MAX_DESCRIPTOR_USAGE * (limit := get_fd_limit()):
+        message = f"The broker uses {fd_count:,} of its {limit:,} file descriptors"
+        findings.append(Finding(Problem.FEW_DESCRIPTORS, message, Visibility.CLUSTER))
+    return findings
+
+
+async def _check_partitions(components: MonitoredComponents) -> list[Finding]:
+    """Find the topics with an upload backlog, or with scheduled records behind one that is due in the far future."""
+    now_ms, remote = components.clock.now_ms(), components.remote
+    blocked: defaultdict[str, dict[int, int]] = defaultdict(dict)  # due times by partition
+    backlogs: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)  # waiting times and sizes
+    async for partition in sliced(tuple(components.partitions)):
+        (topic, index), delivery = partition.tp, partition.delivery
+        due_ms = None if delivery is None or delivery.unreleased_offset_count <= 1 else delivery.due_ms
+        if due_ms is not None and due_ms - now_ms > BLOCKED_DELIVERY_MS:
+            blocked[topic][index] = due_ms
+        tiered = None if remote is None else remote.describe_log(partition.log)
+        if tiered is not None and (waiting_ms := now_ms - (tiered.waiting_since_ms or now_ms)) > UPLOAD_BACKLOG_MS:
+            backlogs[topic][index] = waiting_ms, tiered.copy_lag_bytes
+    findings = []
+    async for topic, due_times in sliced(blocked.items()):
+        message = (
+            f"Scheduled records in {format_partitions(topic, due_times)} wait behind one that is due in "
+            f"{format_time_until(min(due_times.values()), now_ms)}"
+        )
+        findings.append(Finding(Problem.DELIVERY_BLOCKED, message, topic=topic))
+    async for topic, backlog in sliced(backlogs.items()):
+        message = (
+            f"{format_bytes(sum(size for _, size in backlog.values()))} of {format_partitions(topic, backlog)} have "
+            f"waited for up to {format_duration(max(backlog.values())[0] / 1000)} to be uploaded to the remote tier"
+        )
+        findings.append(Finding(Problem.UPLOAD_BACKLOG, message, topic=topic))
+    return findings
+
+
+async def _check_coordinators(components: MonitoredComponents, coordinators: Coordinators) -> list[Finding]:
+    """Check the transactions and the groups."""
+    now_ms, transactions = components.clock.now_ms(), coordinators.transactions
+    counts = transactions.count_partitions()
+    knows_all_transactions = components.cluster is None and not counts["loading"] and not counts["failed"]
+    hanging_ms = HANGING_GRACE_MS + (0 if knows_all_transactions else transactions.max_timeout_ms)
+    active = await read_active_transactions(coordinators)
+    open_transactions = await read_open_transactions(components, active)
+    findings = await collect(check_hanging(open_transactions, hanging_ms))
+    findings += await collect(check_long_running(active, now_ms))
+    reader = ConsumptionReader(components, coordinators, open_transactions)
+    async for consumption in reader.read():
+        if (finding := check_consumption(consumption)) is not None:
+            findings.append(finding)
+    async for group_id, topic, waiting_ms, error in reader.read_uncommitted():
+        findings += check_uncommitted(group_id, topic, waiting_ms, error)
+    async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
+        findings += check_rebalances(group_id, rebalances, now_ms)
+    return findings

@@ -1,0 +1,248 @@
+"""Reads the snapshots of groups and transactions that the checks evaluate. ACLs are applied later, to the findings."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.lag.history import EndOffsets, Stall
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.web.console.diagnosis.groups import (
+    GROWING_SECONDS,
+    STUCK_MS,
+    Consumer,
+    Consumption,
+    PartitionLag,
+    RepeatedError,
+    find_stuck,
+)
+from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
+from odradek.broker.web.console.model import RequestErrorRow
+from odradek.broker.web.console.readers.groups import read_assignment
+from odradek.broker.web.console.readers.request_errors import read_all_request_errors
+from odradek.storage.types import TopicPartition
+
+MIN_ERROR_COUNT = 3
+MAX_CLIENT_ID_LENGTH = 120
+MAX_PEER_PARTITIONS = 1_000
+PEER_TIMEOUT_S = 0.5
+
+
+async def read_active_transactions(coordinators: Coordinators) -> dict[str, TransactionMetadata]:
+    """Return the unfinished transactions of `coordinators` by transactional id."""
+    entries = (entry for shard in coordinators.transactions.shards() for entry in shard.transactions.copy().items())
+    return {key: transaction async for key, transaction in sliced(entries) if transaction.state not in IDLE_STATES}
+
+
+async def read_open_transactions(
+    components: MonitoredComponents, active: Mapping[str, TransactionMetadata]
+) -> dict[TopicPartition, OpenTransaction]:
+    """Return the oldest open transaction of each partition in `components`, named after the `active` transactions."""
+    ids = {transaction.producer_id: key for key, transaction in active.items()}
+    now_ms, transactions = components.clock.now_ms(), {}
+    async for tp, unstable in sliced(components.health_history.unstable_offsets.items()):
+        partition = components.partitions.find(tp)
+        producers = () if partition is None else partition.log.active_producers()
+        entries = (entry for entry in producers if 0 <= entry.current_txn_first_offset <= unstable.offset)
+        if (entry := next(entries, None)) is not None:
+            key = ids.get(entry.producer_id)
+            transactions[tp] = OpenTransaction(
+                first_offset=entry.current_txn_first_offset,
+                producer_id=entry.producer_id,
+                age_ms=now_ms - unstable.since_ms,
+                transactional_id=key if key is not None and tp in active[key].partitions else None,
+            )
+    return transactions
+
+
+class ConsumptionReader:
+    """Combines the current lag with its history, the group's members and their errors.
+
+    Args:
+        components: The broker components to read.
+        coordinators: The running coordinators.
+        transactions: The open transactions of the partitions that this broker leads.
+    """
+
+    def __init__(
+        self,
+        components: MonitoredComponents,
+        coordinators: Coordinators,
+        transactions: Mapping[TopicPartition, OpenTransaction],
+    ) -> None:
+        self._components = components
+        self._coordinators = coordinators
+        self._transactions = dict(transactions)
+        self._now_ms = components.clock.now_ms()
+        self._time_slice = TimeSlice()
+        self._end_offsets = EndOffsets(components.partitions, components.peer_offsets)
+        self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
+        for row in read_all_request_errors(components):
+            if row.total >= MIN_ERROR_COUNT and self._now_ms - row.last_ms < STUCK_MS:
+                self._errors[row.group_id, row.topic].append(row)
+
+    async def read(self) -> AsyncIterator[Consumption]:
+        """Yield a snapshot for each group and topic with a lag."""
+        if not self._components.lag_history.has_lag():
+            return
+        snapshot = await self._components.read_lag()
+        groups = self._list_groups()
+        last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
+        lags = await self._read_lags(snapshot, {key: shard for key, (shard, _) in groups.items()})
+        await self._add_peer_transactions(lags)
+        async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
+            group = groups[group_id][1]
+            commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
+            if last_commit_s := last_commits.get((group_id,)):
+                commit_ages_ms.append(self._now_ms - int(1000 * last_commit_s))
+            needs_trend = group.group_type == "share" or any((p.lag_seconds or 0) > GROWING_SECONDS for p in partitions)
+            consumption = Consumption(
+                group_id=group_id,
+                topic=topic,
+                partitions=partitions,
+                member_count=len(group.members),
+                idle_ms=min(commit_ages_ms, default=None),
+                recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
+            )
+            stuck = find_stuck(partitions)
+            yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
+
+    async def read_uncommitted(self) -> AsyncIterator[tuple[str, str, int, RepeatedError | None]]:
+        """Yield the arguments of `check_uncommitted` for each group that has members but no offsets."""
+        uncommitted = self._components.lag_history.uncommitted
+        groups = self._list_groups() if uncommitted else {}
+        async for group_id in sliced(uncommitted.keys() & groups.keys(), self._time_slice):
+            shard, group = groups[group_id]
+            if group.members and not shard.offsets.get_group_offsets(group_id):  # the sample may be outdated
+                for topic, since_ms in uncommitted[group_id].items():
+                    yield group_id, topic, self._now_ms - since_ms, self._find_error(group_id, topic, None)
+
+    def _list_groups(self) -> dict[str, tuple[GroupCoordinatorShard, AnyGroup]]:
+        shards = self._coordinators.groups.shards()
+        return {group.group_id: (shard, group) for shard in shards for group in shard.all_groups()}
+
+    async def _read_lags(
+        self, snapshot: LagSnapshot, shards: Mapping[str, GroupCoordinatorShard]
+    ) -> dict[tuple[str, str], list[PartitionLag]]:
+        """Return the partitions that have a lag, by group id and topic.
+
+        The snapshot omits rows to limit the number of metrics, so only the ages and the share groups are taken from it.
+        """
+        history = self._components.lag_history
+        ages = dict(zip(snapshot.partition_labels, snapshot.lag_seconds, strict=True))
+        max_ages = dict(zip(snapshot.group_labels, snapshot.max_lag_seconds, strict=True))
+        lags: dict[tuple[str, str], list[PartitionLag]] = {}
+        async for group_id, shard in sliced(shards.items(), self._time_slice):
+            stalls = {topic: series.stalled for topic, series in history.topics(group_id).items() if series.stalled}
+            default_age = max_ages.get((group_id,)) if len(stalls) == 1 else None
+            async for topic in sliced(stalls, self._time_slice):
+                commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
+                if partitions := await collect(
+                    PartitionLag(
+                        partition=index,
+                        offset=offset,
+                        lag=lag,
+                        lag_seconds=ages.get((group_id, topic, str(index)), default_age),
+                        stalled_ms=(stalled_ms := self._measure_stall_ms(stalls[topic].get(index), offset)),
+                        log_start_offset=self._end_offsets.find_start_offset(topic, index),
+                        commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
+                        may_be_marker=lag == 1 and stalled_ms > 0 and self._may_be_marker(topic, index, offset),
+                    )
+                    for index, offset, lag in self._end_offsets.compute_lags(topic, commits)
+                    if lag is not None and lag > 0
+                ):
+                    lags[group_id, topic] = partitions
+        share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
+        async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
+            if lag and group_id in shards:
+                series, index = history.topics(group_id).get(topic), int(label)
+                stalled_ms = self._measure_stall_ms(None if series is None else series.stalled.get(index), offset)
+                lags.setdefault((group_id, topic), []).append(PartitionLag(index, offset, lag, stalled_ms=stalled_ms))
+        return lags
+
+    def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
+        """Return the samples that cover the last STUCK_MS, or none if the history is shorter."""
+        history = self._components.lag_history
+        series = history.topics(group_id).get(topic)
+        count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
+        return () if series is None or len(series.lags) < count else series.lags[-count:]
+
+    def _measure_stall_ms(self, stall: Stall | None, offset: int) -> int:
+        return self._now_ms - stall.since_ms if stall is not None and stall.offset == offset else 0
+
+    def _may_be_marker(self, topic: str, index: int, offset: int) -> bool:
+        """Return whether the last offset of a partition may hold a transaction marker. True for another leader."""
+        partition = self._components.partitions.find((topic, index))
+        return partition is None or any(
+            entry.last_offset < offset and entry.coordinator_epoch >= 0 and not entry.has_ongoing_transaction
+            for entry in partition.log.active_producers()
+        )
+
+    async def _add_peer_transactions(self, lags: Mapping[tuple[str, str], Sequence[PartitionLag]]) -> None:
+        """Ask other leaders for the last stable offsets of the stuck partitions."""
+        peers = self._components.peer_offsets
+        if peers is None or (client := peers.client) is None:
+            return
+        from odradek.broker.api.fetch.end_offsets import list_peer_offsets
+        from odradek.broker.api.fetch.list_offsets import LATEST
+        from odradek.broker.cluster.peers.client import PeerUnavailable
+
+        stuck = {(topic, each.partition) for (_, topic), partitions in lags.items() for each in find_stuck(partitions)}
+        keys_by_leader: defaultdict[int, list[tuple[str, int]]] = defaultdict(list)
+        for name, index in sorted(stuck & peers.partitions.keys())[:MAX_PEER_PARTITIONS]:
+            if (topic := self._coordinators.image.topics_by_name.get(name)) and index < len(topic.partitions):
+                keys_by_leader[topic.partitions[index].leader].append((name, index))
+
+        async def ask(leader: int, keys: list[tuple[str, int]]) -> None:
+            end_offsets = {key: peers.partitions[key].end_offset for key in keys if key in peers.partitions}
+            with suppress(PeerUnavailable, TimeoutError):  # the cause is then less specific
+                async with asyncio.timeout(PEER_TIMEOUT_S):
+                    offsets = await list_peer_offsets(client, leader, keys, LATEST, is_read_committed=True)
+                for key, offset in offsets.items():
+                    if offset < (end_offsets.get(key) or 0):
+                        self._transactions[TopicPartition(*key)] = OpenTransaction(offset)
+
+        await asyncio.gather(*(ask(leader, keys) for leader, keys in keys_by_leader.items()))
+
+    async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:
+        """Add the possible causes for the partition `stuck`."""
+        tp = TopicPartition(consumption.topic, stuck.partition)
+        blocker = self._transactions.get(tp)
+        if blocker is not None and stuck.offset < blocker.first_offset - 1:  # it may stop before a marker
+            blocker = None
+        owner, is_unassigned = await self._find_owner(group, tp)
+        detailed = stuck._replace(owner=owner, blocker=blocker, may_be_marker=stuck.may_be_marker and not blocker)
+        return consumption._replace(
+            partitions=[detailed if each is stuck else each for each in consumption.partitions],
+            is_rebalancing=group.state
+            in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE),
+            is_unassigned=is_unassigned,
+            error=self._find_error(group.group_id, tp.topic, owner),
+        )
+
+    async def _find_owner(self, group: AnyGroup, tp: TopicPartition) -> tuple[Consumer | None, bool]:
+        """Return the member that a partition is assigned to, and whether it is certain that there is none."""
+        is_certain = False
+        members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
+        async for member in sliced(list(members), self._time_slice):
+            assignment = read_assignment(member, self._coordinators.image)
+            if any(topic == tp.topic and tp.partition in indexes for topic, indexes in assignment):
+                return Consumer(member.client_id[:MAX_CLIENT_ID_LENGTH], member.client_host), False
+            is_certain = is_certain or bool(assignment)  # an assignment that cannot be parsed is empty
+        return None, is_certain
+
+    def _find_error(self, group_id: str, topic: str, owner: Consumer | None) -> RepeatedError | None:
+        rows = [*self._errors.get((group_id, ""), ()), *self._errors.get((group_id, topic), ())]
+        if owner is not None:  # Fetch requests do not name their group
+            client = owner.client_id, owner.host.removeprefix("/")
+            rows += (row for row in self._errors.get(("", topic), ()) if (row.client_id, row.host) == client)
+        row = max(rows, key=lambda row: row.total, default=None)
+        return None if row is None else RepeatedError(row.api, row.error, Consumer(row.client_id, row.host), row.total)

@@ -1,0 +1,284 @@
+"""Reads groups, their members and their lag for the console."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from heapq import nsmallest
+from itertools import islice
+
+from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
+from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
+from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
+from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
+from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
+from odradek.broker.web.server import HttpError, HttpUser
+from odradek.protocol.errors import ProtocolError
+
+Assignment = Sequence[tuple[str, Collection[int]]]
+
+MAX_SHOWN_MEMBERS = 50
+"""Members shown per group. A group can have thousands of members, each with thousands of partitions."""
+MAX_SHOWN_REBALANCES = 8
+MAX_SHOWN_TOPICS = 20
+"""Topics shown per assignment."""
+MAX_SHOWN_PARTITIONS = 20
+"""Partitions shown per topic in an assignment."""
+MAX_ASSIGNMENT_BYTES = 16_384
+"""Largest classic protocol assignment that is parsed for display.
+
+An assignment is written by a client (the group leader), so it can be very large. Parsing it blocks the event loop for
+about 0.1 ms per KiB.
+"""
+MAX_TIMESTAMP_LOOKUPS = 120
+LOOKUP_TIMEOUT_S = 1.0
+SHARE_GROUP_TYPE = "share"
+LOADING_REASON = "the group coordinator is loading"
+
+
+async def read_groups(
+    components: MonitoredComponents, user: HttpUser, topic: str | None = None
+) -> tuple[list[GroupRow], str]:
+    """List the groups that this broker coordinates and `user` may describe.
+
+    Args:
+        components: The broker components to read.
+        user: Lag is limited to the topics that this user may describe.
+        topic: Lists only the groups that subscribe to this topic or have offsets in it, with their lag in it.
+
+    Returns:
+        The rows and an empty string, or no rows and the reason that groups cannot be listed.
+    """
+    coordinators = components.get_coordinators()
+    if coordinators is None:
+        return [], ""
+    if coordinators.groups.count_partitions()["loading"]:
+        return [], LOADING_REASON
+    end_offsets = await _refresh_end_offsets(components, coordinators)
+    is_visible = cache(lambda name: topic in (None, name) and user.is_authorized(TOPIC_DESCRIBE, name))
+    time_slice = TimeSlice(components.clock.monotonic_ns)
+    rows: list[tuple[AnyGroup, GroupRow]] = []
+    share_groups: list[AnyGroup] = []
+    for shard in coordinators.groups.shards():
+        for group in list(shard.all_groups()):
+            await time_slice.count_item_and_maybe_yield()
+            if not user.is_authorized(GROUP_DESCRIBE, group.group_id):
+                continue
+            if group.group_type == SHARE_GROUP_TYPE:
+                share_groups.append(group)
+                continue
+            lags: list[int | None] = []
+            for name, commits in list(shard.offsets.get_group_offsets(group.group_id).items()):
+                if is_visible(name):
+                    lags += [lag for _, _, lag in end_offsets.compute_lags(name, commits)]
+                await time_slice.maybe_yield()
+            rows.append((group, _build_group_row(group, lags)))
+    share_offsets = await _read_share_offsets(share_groups, coordinators, is_visible)
+    async for group in sliced(share_groups):
+        rows.append((group, _build_group_row(group, [row.lag for row in share_offsets.get(group.group_id, ())])))
+    return [row for group, row in rows if topic is None or row.partition_count or _is_subscribed(group, topic)], ""
+
+
+async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:
+    if components.peer_offsets is not None:
+        await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
+    return EndOffsets(components.partitions, components.peer_offsets)
+
+
+def _is_subscribed(group: AnyGroup, topic: str) -> bool:
+    return group.is_subscribed_to(topic) if isinstance(group, ConsumerGroup) else topic in group.subscribed_topic_names
+
+
+async def _read_share_offsets(
+    groups: Sequence[AnyGroup], coordinators: Coordinators, is_visible: Callable[[str], bool]
+) -> dict[str, list[OffsetRow]]:
+    if not groups:
+        return {}
+    from odradek.broker.monitoring.lag.share import read_share_lag
+
+    lags = await read_share_lag(coordinators.groups, coordinators.image, groups)
+    return {
+        group_id: [
+            OffsetRow(row.topic, row.partition, row.start_offset, None, row.lag)
+            for row in sorted(rows)
+            if is_visible(row.topic)
+        ]
+        async for group_id, rows in sliced(lags.items())
+    }
+
+
+def _build_group_row(group: AnyGroup, lags: Sequence[int | None]) -> GroupRow:
+    return GroupRow(
+        group_id=group.group_id,
+        group_type=group.group_type,
+        state=group.state.value,
+        member_count=len(group.members),
+        partition_count=len(lags),
+        lag=sum(lag for lag in lags if lag and lag > 0),  # an offset beyond the log end must not hide other lags
+    )
+
+
+def find_coordinator(components: MonitoredComponents, group_id: str) -> int:
+    """Return the node id of a group's coordinator, or of this broker if there is none. Creates no offsets topic."""
+    coordinators, leader = components.get_coordinators(), NO_LEADER
+    if components.cluster is not None and coordinators is not None:
+        topic = coordinators.image.topics_by_name.get(coordinators.groups.TOPIC)
+        leader = NO_LEADER if topic is None else topic.partitions[coordinators.groups.partition_for(group_id)].leader
+    return components.config.node_id if leader == NO_LEADER else leader
+
+
+async def read_group(components: MonitoredComponents, user: HttpUser, group_id: str) -> GroupDetail | None:
+    """Read one group that this broker coordinates.
+
+    Args:
+        components: The broker components to read.
+        user: Offsets, lag and assignments are limited to the topics that this user may describe.
+        group_id: The group to describe.
+
+    Returns:
+        The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist, the user
+        may not describe it, or the coordinators have not started. Partitions with a lag have no `lag_seconds` yet.
+
+    Raises:
+        HttpError: The group coordinator is loading or has moved (503).
+    """
+    coordinators = components.get_coordinators()
+    if coordinators is None or not user.is_authorized(GROUP_DESCRIBE, group_id):
+        return None
+    end_offsets = await _refresh_end_offsets(components, coordinators)
+    try:
+        group = coordinators.groups.get_group(group_id)
+        committed_offsets = coordinators.groups.committed_offsets(group_id)
+    except GroupIdNotFound:
+        return None
+    except CoordinatorError as error:
+        raise HttpError("503 Service Unavailable", str(error) or type(error).__name__) from error
+    is_visible = cache(partial(user.is_authorized, TOPIC_DESCRIBE))
+    members, owners = await _read_members(group, coordinators.image, is_visible)
+    if group.group_type == SHARE_GROUP_TYPE:
+        offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
+    else:
+        offsets = []
+        async for topic in sliced(sorted(filter(is_visible, committed_offsets))):
+            commits = dict(committed_offsets.get(topic, {}))
+            offsets += await collect(
+                OffsetRow(
+                    topic=topic,
+                    partition=index,
+                    committed_offset=offset,
+                    end_offset=None if lag is None else offset + lag,
+                    lag=lag,
+                    lag_seconds=None if lag is None or lag > 0 else 0.0,
+                    commit_time_ms=commits[index].commit_timestamp_ms,
+                    client_id=owners.get((topic, index)),
+                )
+                for index, offset, lag in sorted(end_offsets.compute_lags(topic, commits))
+            )
+    totals = _build_group_row(group, [row.lag for row in offsets])
+    current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
+    return GroupDetail(
+        group=totals,
+        protocol=", ".join(sorted(group.assignor_counts))
+        if isinstance(group, ConsumerGroup)
+        else group.protocol_name or "",
+        members=members,
+        offsets=tuple(offsets),
+        coordinator=components.config.node_id,
+        lag_history=(*components.lag_history.samples(group_id, is_visible), current),
+        rebalances=tuple(
+            RebalanceRow(each.time_ms, each.reason, each.client_id)
+            for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_REBALANCES:])
+        ),
+    )
+
+
+async def read_record_timestamps(
+    components: MonitoredComponents, user: HttpUser, topics: list[str], indexes: list[int], offsets: list[int]
+) -> list[int | None]:
+    """Look up the timestamps of up to MAX_TIMESTAMP_LOOKUPS records in the partitions of this broker.
+
+    Args:
+        components: The broker components to read.
+        user: Needs DESCRIBE on the topics.
+        topics: The topic of each record.
+        indexes: The partition of each record.
+        offsets: The offset of each record. One below the log start offset stands for the oldest record.
+
+    Returns:
+        Epoch milliseconds for each record, or None if this broker cannot read it within LOOKUP_TIMEOUT_S.
+    """
+    partitions, monotonic_ns = components.partitions, components.clock.monotonic_ns
+    timestamps = RecordTimestampCache(
+        components.executors, monotonic_ns, partitions.handle_storage_failure, components.remote_timestamps
+    )
+    lookups: list[tuple[PartitionTimestamps | None, int]] = []
+    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_TIMESTAMP_LOOKUPS):
+        partition = partitions.find((topic, index)) if user.is_authorized(TOPIC_DESCRIBE, topic) else None
+        if partition is None or offset >= partition.log.log_end_offset:
+            lookups.append((None, offset))
+        else:
+            entry, next_offset = timestamps.request_partition(partition), max(offset, partition.log.log_start_offset)
+            entry.request(next_offset)
+            lookups.append((entry, next_offset))
+    try:
+        await timestamps.end_refresh(TimeSlice(monotonic_ns).maybe_yield)
+        await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
+    finally:
+        await timestamps.close()
+    return [None if entry is None else entry.get_timestamp(offset) for entry, offset in lookups]
+
+
+async def _read_members(
+    group: AnyGroup, image: MetadataImage, is_visible: Callable[[str], bool]
+) -> tuple[tuple[MemberRow, ...], dict[tuple[str, int], str]]:
+    """Return the first members, and the client id of each partition that is assigned to one of them."""
+    rows, owners = [], {}
+    members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
+    for member in list(islice(members, MAX_SHOWN_MEMBERS)):
+        assigned = [(topic, indexes) for topic, indexes in read_assignment(member, image) if is_visible(topic)]
+        owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
+        lines = _format_assignment(assigned)
+        if isinstance(member, ClassicGroupMember):
+            instance_id = member.group_instance_id
+            lines = ("too large to display",) if len(member.assignment) > MAX_ASSIGNMENT_BYTES else lines
+        else:
+            instance_id = member.instance_id
+        rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, lines))
+        await asyncio.sleep(0)
+    return tuple(rows), owners
+
+
+def read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage) -> Assignment:
+    """Return the partitions of `member`, named after `image`. They are empty if its assignment cannot be parsed."""
+    if isinstance(member, ConsumerGroupMember):
+        topics = image.topics_by_id
+        return [(topics[topic_id].name, indexes) for topic_id, indexes in member.assigned.items() if topic_id in topics]
+    if member.protocol_type == CONSUMER_PROTOCOL_TYPE and 0 < len(member.assignment) <= MAX_ASSIGNMENT_BYTES:
+        with suppress(ProtocolError):
+            return [
+                (entry.topic, entry.partitions) for entry in parse_assignment(member.assignment).assigned_partitions
+            ]
+    return []
+
+
+def _format_assignment(assigned: Assignment) -> tuple[str, ...]:
+    omitted_count = len(assigned) - MAX_SHOWN_TOPICS
+    displayed = [f"{topic}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]]
+    return (*displayed, f"and {omitted_count} more topics") if omitted_count > 0 else tuple(displayed)
+
+
+def _format_partitions(indexes: Collection[int]) -> str:
+    omitted_count = len(indexes) - MAX_SHOWN_PARTITIONS
+    displayed = ", ".join(map(str, nsmallest(MAX_SHOWN_PARTITIONS, indexes)))
+    return displayed + (f" and {omitted_count} more" if omitted_count > 0 else "")

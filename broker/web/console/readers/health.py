@@ -1,0 +1,194 @@
+"""Reads the broker's node id, cluster id and version, and runs the console's health checks."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from odradek import _compiled
+from odradek._version import VERSION
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.damage import find_damaged_partitions
+from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
+from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
+from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
+from odradek.broker.web.console.model import (
+    BrokerHealth,
+    BrokerInfo,
+    BrokerSummary,
+    HealthIssue,
+    HealthLevel,
+    Visibility,
+)
+from odradek.broker.web.server import HttpUser
+
+SAMPLES_PER_MINUTE = 12
+"""The number of traffic samples that cover the last minute."""
+LOW_DISK_SPACE_RATIO = 0.1
+DAY_MS = 86_400_000
+CERTIFICATE_WARNING_MS = 14 * DAY_MS
+FENCING_WARNING_SECONDS = 16 * 60
+
+DIAGNOSED_ISSUES: ContextVar[tuple[HttpUser, Sequence[HealthIssue]]] = ContextVar("diagnosed_issues")
+"""The user of the current request, and the result of the checks that must be awaited (`cluster_health`)."""
+
+_RANKS = {problem.name.lower(): rank for rank, problem in enumerate(Problem)}
+
+
+def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> BrokerSummary:
+    """Return the broker information and health that `user` sees on every page, with the most severe issues first."""
+    log_manager = components.log_manager
+    meta_properties = (log_dir.properties for log_dir in log_manager.dirs)
+    info = BrokerInfo(
+        node_id=components.config.node_id,
+        cluster_id=next((entry.cluster_id for entry in meta_properties if entry is not None), ""),
+        version=VERSION,
+        form=_compiled.build_type(),
+        listeners=tuple(
+            f"{entry.name}://{entry.host}:{entry.port}" for entry in components.socket_server.bound_listeners()
+        ),
+        uptime_seconds=components.uptime_seconds,
+        now_ms=components.clock.now_ms(),
+        is_clustered=components.cluster is not None,
+    )
+    visibility = get_visibility(user)
+    if visibility is Visibility.RESOURCES:
+        info = info._replace(version="", form="", listeners=(), uptime_seconds=None)
+    issues = [issue for finding in check_broker(components) if (issue := finding.to_issue(user, visibility))]
+    diagnosed_user, diagnosed = DIAGNOSED_ISSUES.get((user, ()))
+    if diagnosed_user is user:
+        issues += diagnosed
+    issues.sort(key=lambda issue: (issue.level is not HealthLevel.ERROR, _RANKS[issue.kind]))
+    return BrokerSummary(
+        info=info,
+        health=BrokerHealth(phase=components.lifecycle.current_phase, issues=tuple(issues)),
+        principal=None if user.principal == ANONYMOUS_PRINCIPAL else user.principal,
+        visibility=visibility,
+    )
+
+
+def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
+    """Run the checks that only read the current state in `components`, and are cheap enough for every page."""
+    if components.lifecycle.current_phase == "running" and (reason := components.describe_unavailability()):
+        yield Finding(Problem.NOT_SERVING, "The broker is not serving clients", detail=reason)
+    yield from _check_log_dirs(components)
+    yield from _check_certificates(components)
+    yield from _check_remote_tier(components)
+    yield from _check_partitions(components)
+    if (coordinators := components.get_coordinators()) is not None:
+        yield from _check_coordinators(coordinators)
+    yield from _check_background_jobs(components)
+    yield from _check_performance(components)
+
+
+def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
+    disk_space_by_dir = components.log_dir_monitor.disk_space
+    for log_dir in components.log_manager.dirs:
+        if log_dir.failure is not None:
+            message = f"Log directory {log_dir.path} is offline"
+            yield Finding(Problem.LOG_DIR_OFFLINE, message, Visibility.CLUSTER, detail=str(log_dir.failure))
+        elif log_dir.disk.is_stalled or log_dir.disk.is_full:
+            problem = Problem.DISK_STALLED if log_dir.disk.is_stalled else Problem.DISK_FULL
+            message = f"{log_dir.disk.unavailable_error()} Produce requests are rejected."
+            yield Finding(problem, message, Visibility.CLUSTER)
+        elif log_dir in disk_space_by_dir:
+            space = disk_space_by_dir[log_dir]
+            free_ratio = space.usable_bytes / max(space.total_bytes, 1)
+            if free_ratio < LOW_DISK_SPACE_RATIO:
+                message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
+                yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER)
+
+
+def _check_certificates(components: MonitoredComponents) -> Iterator[Finding]:
+    now_ms = components.clock.now_ms()
+    for listener in () if components.security is None else components.security.describe_listeners():
+        expiry_ms = listener.certificate_expiry_ms
+        if expiry_ms is not None and expiry_ms - now_ms < CERTIFICATE_WARNING_MS:
+            state = "has expired" if expiry_ms <= now_ms else f"expires in {format_time_until(expiry_ms, now_ms)}"
+            problem = Problem.CERTIFICATE_EXPIRED if expiry_ms - now_ms < DAY_MS else Problem.CERTIFICATE_EXPIRING
+            yield Finding(problem, f"The certificate of the listener {listener.name} {state}", Visibility.CLUSTER)
+
+
+def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
+    remote = None if components.not_ready_reason else components.remote
+    faults = [] if remote is None else remote.find_problems()
+    if components.cluster is not None:
+        faults += components.cluster.find_problems()
+    for fault in faults:
+        if fault.kind is not None:
+            yield Finding(Problem[fault.kind], fault.summary, Visibility.CLUSTER, detail=fault.detail)
+    if remote is not None:
+        damaged = {tp: f"offset {offset}: {reason}" for (tp, offset), reason in remote.stats.damaged_segments.items()}
+        yield from _by_topic(Problem.REMOTE_SEGMENT_DAMAGED, "Remote segments of {} are missing or corrupt", damaged)
+        yield from _by_topic(Problem.COPY_FAILING, "{} cannot be copied to the remote tier", remote.stats.copy_errors)
+    if components.restart_count and components.uptime_seconds < FENCING_WARNING_SECONDS:
+        yield Finding(Problem.BROKER_FENCED, "The broker was fenced and has restarted", Visibility.CLUSTER)
+
+
+def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
+    damaged = find_damaged_partitions(components)
+    offline = {tp: damaged.pop(tp, "") for tp in components.partitions.list_offline()}
+    for is_damaged, template in ((False, "{} cannot be served"), (True, "The log of {} is damaged and offline")):
+        details = {tp: damage for tp, damage in offline.items() if bool(damage) == is_damaged}
+        yield from _by_topic(Problem.PARTITIONS_OFFLINE, template, details)
+    yield from _by_topic(Problem.PARTITION_DAMAGED, "The log of {} is damaged", damaged)
+    stalled = {partition.tp: "" for partition in components.delivery_scheduler.stalled_partitions}
+    yield from _by_topic(Problem.DELIVERY_STUCK, "Scheduled delivery is stalled on {}: its log cannot be read", stalled)
+    if count := components.log_manager.stats.restored_batches:
+        message = f"The broker has corrected {pluralize(count, 'damaged batch', 'es')} since it started"
+        yield Finding(Problem.BATCHES_RESTORED, message, Visibility.EVERYTHING)
+
+
+def _check_coordinators(coordinators: Coordinators) -> Iterator[Finding]:
+    for coordinator, description in (
+        (coordinators.groups, "groups"),
+        (coordinators.transactions, "transactional ids"),
+        (coordinators.share_state, "share groups"),
+    ):
+        counts = coordinator.count_partitions()
+        for state, problem, text in (
+            ("failed", Problem.COORDINATOR_FAILED, f"failed to load; affected {description} are unavailable"),
+            ("loading", Problem.COORDINATOR_LOADING, f"still loading; affected {description} must wait"),
+        ):
+            if counts[state]:
+                message = f"{pluralize(counts[state], 'partition')} of {coordinator.TOPIC} {text}"
+                yield Finding(problem, message, topic=coordinator.TOPIC)
+
+
+def _check_background_jobs(components: MonitoredComponents) -> Iterator[Finding]:
+    moves = (move for move in components.log_dir_moves.active_moves() if move.last_error)
+    errors = {move.tp: f"{move.last_error} (destination {move.destination.path})" for move in moves}
+    yield from _by_topic(Problem.MOVE_STALLED, "The move of {} to another log directory is stalled", errors)
+    cleaner = components.cleaner
+    if cleaner.has_last_scan_failed:
+        yield Finding(Problem.CLEANER_STOPPED, "The log cleaner cannot scan for logs to compact", Visibility.CLUSTER)
+    reasons = {entry.log.tp: entry.reason for entry in cleaner.failure_tracker.uncleanable_entries}
+    yield from _by_topic(Problem.UNCLEANABLE, "{} cannot be compacted", reasons)
+
+
+def _check_performance(components: MonitoredComponents) -> Iterator[Finding]:
+    everything = Visibility.EVERYTHING
+    if count := components.durability.writeback_scheduler.paused_count:
+        message = f"Slow disk writes are delaying producers on {pluralize(count, 'partition')}"
+        yield Finding(Problem.SLOW_DISK, message, everything)
+    recent_samples = list(components.sampler.history)[-SAMPLES_PER_MINUTE:]
+    if any(sample.failures for sample in recent_samples):
+        yield Finding(Problem.REQUESTS_FAIL, "Requests failed in the last minute", everything)
+    if count := sum(sample.stall_count for sample in recent_samples):
+        message = f"The event loop stalled for more than {STALL_THRESHOLD_SECONDS:g} seconds {pluralize(count, 'time')}"
+        yield Finding(Problem.EVENT_LOOP_LAGS, f"{message} in the last minute", everything)
+    for limit in components.stats.limits.recently_hit(components.clock.monotonic_ns() / 1e6):
+        message = f"Clients were recently delayed or rejected by the limit {limit}"
+        yield Finding(Problem.RESOURCE_LIMIT, message, everything)
+
+
+def _by_topic(problem: Problem, template: str, details: Mapping[Any, str]) -> Iterator[Finding]:
+    """Yield one finding per topic. `details` is keyed by partition, and `template` has a place for the partitions."""
+    by_topic: defaultdict[str, dict[int, str]] = defaultdict(dict)
+    for tp, detail in details.items():
+        by_topic[tp.topic][tp.partition] = detail
+    for topic, found in sorted(by_topic.items()):
+        yield Finding(problem, template.format(format_partitions(topic, found)), topic=topic, detail=found[min(found)])

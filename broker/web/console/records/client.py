@@ -1,0 +1,145 @@
+"""The Kafka requests with which the record browser reads a topic as the console's user."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.web.console.client import ConsoleClient, QuotaExceeded
+from odradek.broker.web.server import HttpError
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
+from odradek.protocol.messages.describe_producers import DescribeProducersRequest, TopicRequest
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, PartitionData
+from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
+
+FETCH_VERSION = 12
+"""The last version that identifies topics by name."""
+LIST_OFFSETS_TIMEOUT_MS = 5_000
+ERROR_NAMES = {code.value: code.name for code in ErrorCode}
+
+
+class PartitionUnavailable(Exception):
+    """A partition cannot be read. The message is a Kafka error name or an explanation."""
+
+
+class TopicClient:
+    """Reads one topic from the leaders of its partitions. Its methods raise QuotaExceeded while the user is throttled.
+
+    Args:
+        client: The client of the current HTTP request.
+        topic: The topic name.
+    """
+
+    def __init__(self, client: ConsoleClient, topic: str) -> None:
+        self._client = client
+        self._topic = topic
+        self._prefetched: dict[tuple[int, int], PartitionData] = {}  # by partition and offset
+
+    async def list_offsets(
+        self, partitions: Iterable[int], timestamp: int, errors: dict[int, str], *, replica_id: int = -1
+    ) -> dict[int, int]:
+        """Look up an offset in each partition.
+
+        Args:
+            partitions: Partition indexes. Those that are already in `errors` are skipped.
+            timestamp: Epoch milliseconds, or a special value such as LATEST.
+            errors: Receives the reason for each partition that is missing from the result.
+            replica_id: DEBUGGING_REPLICA_ID includes the records that consumers cannot see yet.
+
+        Returns:
+            The offset by partition, which is -1 if no record is as late as the timestamp.
+        """
+        offsets = {}
+        for leader, indexes in (await self._group_by_leader(partitions, errors)).items():
+            entries = [ListOffsetsPartition(partition_index=index, timestamp=timestamp) for index in indexes]
+            topics = [ListOffsetsTopic(name=self._topic, partitions=entries)]
+            request = ListOffsetsRequest(replica_id=replica_id, topics=topics, timeout_ms=LIST_OFFSETS_TIMEOUT_MS)
+            try:
+                response = await self._client.request(request, node_id=leader)
+            except QuotaExceeded:
+                raise
+            except HttpError as error:
+                errors.update(dict.fromkeys(indexes, str(error)))
+                continue
+            for result in response.topics[0].partitions:
+                if result.error_code:
+                    errors[result.partition_index] = ERROR_NAMES[result.error_code]
+                else:
+                    offsets[result.partition_index] = result.offset
+        return offsets
+
+    async def get_offset(self, partition: int, timestamp: int) -> int:
+        """Look up one offset like `list_offsets`, or raise PartitionUnavailable."""
+        errors: dict[int, str] = {}
+        offsets = await self.list_offsets([partition], timestamp, errors)
+        if errors:
+            raise PartitionUnavailable(errors[partition])
+        return offsets[partition]
+
+    async def fetch(self, partition: int, offset: int, max_bytes: int) -> PartitionData | None:
+        """Fetch up to the high watermark, with the list of aborted transactions.
+
+        Returns:
+            The partition's result, or None if the user's fetch quota is exceeded. The next request then waits.
+
+        Raises:
+            PartitionUnavailable: The leader is unknown or unreachable.
+        """
+        if (partition, offset) in self._prefetched:
+            return self._prefetched.pop((partition, offset))
+        response = await self._request(partition, self._build_fetch({partition: offset}, max_bytes), FETCH_VERSION)
+        if response.error_code:
+            raise PartitionUnavailable(ERROR_NAMES[response.error_code])
+        return response.responses[0].partitions[0] if response.responses else None
+
+    async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
+        """Fetch several partitions with one request per leader, and keep the results that have records for `fetch`."""
+        self._prefetched.clear()
+        for leader, indexes in (await self._group_by_leader(offsets, {})).items():
+            request = self._build_fetch({index: offsets[index] for index in indexes}, max_bytes)
+            with suppress(HttpError):  # `fetch` reports it
+                response = await self._client.request(request, node_id=leader, version=FETCH_VERSION)
+                for result in (result for topic in response.responses for result in topic.partitions if result.records):
+                    self._prefetched[result.partition_index, offsets[result.partition_index]] = result
+
+    def _build_fetch(self, offsets: dict[int, int], max_bytes: int) -> FetchRequest:
+        entries = [
+            FetchPartition(partition=partition, fetch_offset=offset, partition_max_bytes=max_bytes)
+            for partition, offset in offsets.items()
+        ]
+        topics = [FetchTopic(topic=self._topic, partitions=entries)]
+        return FetchRequest(replica_id=DEBUGGING_REPLICA_ID, min_bytes=1, topics=topics)
+
+    async def _group_by_leader(self, partitions: Iterable[int], errors: dict[int, str]) -> dict[int, list[int]]:
+        by_leader: defaultdict[int, list[int]] = defaultdict(list)
+        async for index in sliced(index for index in partitions if index not in errors):
+            try:
+                by_leader[self._client.find_leader(self._topic, index)].append(index)
+            except HttpError as error:
+                errors[index] = str(error)
+        return by_leader
+
+    async def find_open_transactions(self, partition: int) -> dict[int, int]:
+        """Return the first offset of each open transaction by producer id, or raise PartitionUnavailable."""
+        request = DescribeProducersRequest(topics=[TopicRequest(name=self._topic, partition_indexes=[partition])])
+        result = (await self._request(partition, request)).topics[0].partitions[0]
+        if result.error_code:
+            raise PartitionUnavailable(ERROR_NAMES[result.error_code])
+        return {
+            producer.producer_id: producer.current_txn_start_offset
+            for producer in result.active_producers
+            if producer.current_txn_start_offset >= 0
+        }
+
+    async def _request(self, partition: int, message: Any, version: int | None = None) -> Any:
+        try:
+            leader = self._client.find_leader(self._topic, partition)
+            return await self._client.request(message, node_id=leader, version=version)
+        except QuotaExceeded:
+            raise
+        except HttpError as error:
+            raise PartitionUnavailable(str(error)) from error

@@ -1,0 +1,310 @@
+"""The handlers for the record list, a single record and its download."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from typing import NamedTuple
+
+from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
+from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.pagination import parse_params
+from odradek.broker.web.console.records.client import TopicClient
+from odradek.broker.web.console.records.content import Content, Preview, format_content, preview, to_text
+from odradek.broker.web.console.records.query import (
+    MAX_HEADERS,
+    RecordFilter,
+    RecordQuery,
+    parse_number,
+    parse_record_query,
+    parse_time_ms,
+    read_headers,
+)
+from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
+from odradek.broker.web.policy import require_data_access
+from odradek.broker.web.server import HttpError, HttpResponse
+from odradek.config.validation import is_scheduled
+from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
+from odradek.protocol.records.batch import BatchHeader, TimestampType
+from odradek.protocol.records.compression import CompressionType
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.view import RecordView
+
+MAX_CONCURRENT_SCANS = 8
+MAX_CURSOR_WEIGHT = 50_000
+"""About 10 MB. A cursor weighs 1 per partition, and ROW_WEIGHT for itself and for each row."""
+ROW_WEIGHT = 5
+MAX_RECORD_ATTEMPTS = 10
+"""The number of request budgets that reading one record may use, as when it must be downloaded."""
+MAX_SHOWN_ERRORS = 10
+MAX_HEADER_BYTES = 1024
+NOT_FOUND = "404 Not Found"
+
+
+class RecordList(NamedTuple):
+    """A page of records, or as much of it as one request has found."""
+
+    rows: Sequence[RecordRow] = ()
+    is_complete: bool = True
+    """Whether the page is final. If not, `next_url` continues it."""
+    next_url: str | None = None
+    scanned_count: int = 0
+    """The offsets that this and the previous pages have covered, out of `offset_count`."""
+    offset_count: int = 0
+    hidden_count: int = 0
+    """Offsets of a scheduled topic that are not due and that the user may not read."""
+    errors: Sequence[tuple[int, str]] = ()
+    """The first partitions that could not be read, with the reason."""
+    error_count: int = 0
+    has_restarted: bool = False
+    """Whether the cursor had expired."""
+
+
+class RecordDetail(NamedTuple):
+    """One record with the metadata of its batch."""
+
+    row: RecordRow
+    batch: BatchHeader
+    is_append_time: bool
+    compression: str
+    key: Content | None
+    value: Content | None
+    headers: Sequence[tuple[str, Preview | None]]
+    has_more_headers: bool
+
+
+class CursorCache:
+    """The most recently used scan states. The positions in thousands of partitions would not fit into a URL."""
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[tuple[Hashable, str], tuple[ScanState, int]] = OrderedDict()
+        self._weight = 0
+
+    def add(self, owner: Hashable, state: ScanState) -> str:
+        """Store a state, which must not change afterwards, and return its cursor."""
+        cursor = secrets.token_urlsafe(9)
+        weight = len(state.ranges) + ROW_WEIGHT * (1 + len(state.matches) + len(state.earlier_rows))
+        self._entries[owner, cursor] = state, weight
+        self._weight += weight
+        while self._weight > MAX_CURSOR_WEIGHT and len(self._entries) > MAX_CONCURRENT_SCANS:
+            self._weight -= self._entries.popitem(last=False)[1][1]
+        return cursor
+
+    def get(self, owner: Hashable, cursor: str) -> ScanState | None:
+        """Return a stored state, or None if it has been evicted or belongs to another owner."""
+        if (owner, cursor) not in self._entries:
+            return None
+        self._entries.move_to_end((owner, cursor))
+        return self._entries[owner, cursor][0]
+
+
+class _Topic(NamedTuple):
+    """A topic that the user may read."""
+
+    topic_id: bytes
+    partition_count: int
+    is_scheduled: bool
+    may_read_pending: bool
+    client: TopicClient
+
+    def parse_partition(self, text: str) -> int:
+        partition = parse_number(text, "partition")
+        if partition >= self.partition_count:
+            raise HttpError(NOT_FOUND, f"The topic has no partition {partition}.")
+        return partition
+
+
+class RecordBrowser:
+    """Serves the record pages of all topics, and limits their concurrency."""
+
+    def __init__(self) -> None:
+        self._cursors = CursorCache()
+        self._decode_lock = asyncio.Lock()
+        self._scan_count = 0
+
+    async def read_list(self, page: PageContext) -> PageRenderers:
+        """Serve /topics/NAME/records. An invalid parameter is shown next to the form."""
+        topic = _open_topic(page)
+        query, cursor = parse_record_query(page.request.query)
+        records, status, error = RecordList(), "200 OK", ""
+        try:
+            records = await self._find_records(page, topic, query, cursor)
+        except HttpError as failure:
+            if not page.request.accept.startswith("text/html"):
+                raise
+            status, error = failure.status, str(failure)
+        html = page.page(
+            "records.html",
+            name=page.name,
+            partition_count=topic.partition_count,
+            query=query,
+            is_first_page=not cursor,
+            records=records,
+            error=error,
+        ).html
+        return PageRenderers(html, lambda: records, status)
+
+    async def _find_records(self, page: PageContext, topic: _Topic, query: RecordQuery, cursor: str) -> RecordList:
+        owner = page.user.principal, topic.topic_id, topic.may_read_pending, query
+        previous = self._cursors.get(owner, cursor)
+        if previous is None or (query.is_live and previous.is_page_complete):
+            state = await _start_scan(topic, query, previous)
+        else:
+            state = previous.resume()
+        await self._scan(page, topic, query, state)
+        remaining_count = state.count_remaining_offsets(includes_failed=False)
+        next_url = query.url() if query.is_live else None  # without a filter, each poll lists the newest records again
+        if not state.is_page_complete or (query.is_search if query.is_live else remaining_count):
+            next_url = query.url(cursor=self._cursors.add(owner, state))
+        return RecordList(
+            rows=state.list_rows(),
+            is_complete=state.is_page_complete,
+            next_url=next_url,
+            scanned_count=state.offset_count - state.count_remaining_offsets(includes_failed=True),
+            offset_count=state.offset_count,
+            hidden_count=state.hidden_count,
+            errors=sorted(state.errors.items())[:MAX_SHOWN_ERRORS],
+            error_count=len(state.errors),
+            has_restarted=bool(cursor) and previous is None,
+        )
+
+    async def _scan(
+        self,
+        page: PageContext,
+        topic: _Topic,
+        query: RecordQuery,
+        state: ScanState,
+        on_record: Callable[[BatchHeader, RecordView], None] | None = None,
+    ) -> None:
+        if self._scan_count >= MAX_CONCURRENT_SCANS:
+            raise HttpError("429 Too Many Requests", "Too many searches are running. Try again in a moment.")
+        self._scan_count += 1
+        try:
+            await RecordScanner(
+                state,
+                topic.client,
+                RecordFilter(query),
+                includes_markers=bool(query.markers),
+                run_in_executor=page.run_in_executor,
+                decode_lock=self._decode_lock,
+                on_record=on_record,
+            ).run()
+        finally:
+            self._scan_count -= 1
+
+    async def read_record(self, page: PageContext) -> PageRenderers | HttpResponse:
+        """Serve /topics/NAME/record: the record at `partition` and `offset`, or with `download` its key or value."""
+        topic, params = _open_topic(page), parse_params(page.request.query)
+        query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
+        partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
+        state = await _start_scan(topic, query, None)
+        if remaining := state.ranges.get(partition):
+            state.ranges[partition] = remaining._replace(end=min(remaining.end, offset + 1))
+        found: list[tuple[BatchHeader, RecordView]] = []
+        for _ in range(MAX_RECORD_ATTEMPTS):
+            await self._scan(page, topic, query, state, lambda header, record: found.append((header, record)))
+            if state.is_page_complete:
+                break
+        rows = state.list_rows()
+        if reason := state.errors.get(partition, "" if state.is_page_complete else "the read timed out"):
+            raise HttpError("503 Service Unavailable", f"Partition {partition} cannot be read: {reason}.")
+        if not rows:
+            raise HttpError(NOT_FOUND, _explain_absence(state, partition, offset))
+        if rows[0].error:
+            raise HttpError("422 Unprocessable Content", rows[0].error)
+        header, record = found[0]
+        if part := params.get("download"):
+            data = record.key() if part == "key" else record.value()
+            return HttpResponse("200 OK", "application/octet-stream", data or b"")
+        formats = {name: params.get(name, "") for name in ("key_format", "value_format")}
+        detail = await page.run_in_executor(lambda: _describe_record(rows[0], header, record, **formats))
+        html = page.page("record.html", name=page.name, formats=formats, **detail._asdict()).html
+        return PageRenderers(html, lambda: detail)
+
+
+def _open_topic(page: PageContext) -> _Topic:
+    """Check access before anything is read. Fetch checks it too, but a cursor may already hold records."""
+    require_data_access(page.request)
+    name, user, image = page.name, page.user, page.client.image
+    topic = image.topics_by_name.get(name)
+    if not user.is_authorized(TOPIC_DESCRIBE, name, is_audited=True) or topic is None:
+        raise HttpError(NOT_FOUND, "topic not found")
+    if not user.is_authorized(TOPIC_READ, name, is_audited=True):
+        raise HttpError("403 Forbidden", f"{user.principal} needs the READ permission on this topic to see its records")
+    return _Topic(
+        topic_id=topic.topic_id,
+        partition_count=len(topic.partitions),
+        is_scheduled=is_scheduled(image.topic_config(name)),
+        may_read_pending=user.is_authorized(TOPIC_ALTER_CONFIGS, name),
+        client=TopicClient(page.client, name),
+    )
+
+
+async def _start_scan(topic: _Topic, query: RecordQuery, previous_poll: ScanState | None) -> ScanState:
+    """Find the offset ranges that a query covers. A live search continues where its previous poll ended."""
+    partitions = [topic.parse_partition(query.partition)] if query.partition else range(topic.partition_count)
+    client, state = topic.client, ScanState(is_backward=query.is_newest_first)
+    seek_offsets = {}
+    if query.is_seek and query.offset:
+        seek_offsets = dict.fromkeys(partitions, parse_number(query.offset, "offset"))
+    elif query.is_seek:
+        seek_offsets = await client.list_offsets(partitions, parse_time_ms(query.time), state.errors)
+    starts = await client.list_offsets(partitions, EARLIEST, state.errors)
+    ends = await client.list_offsets(partitions, LATEST, state.errors)
+    if topic.is_scheduled:
+        log_ends = await client.list_offsets(partitions, LATEST, state.errors, replica_id=DEBUGGING_REPLICA_ID)
+        if topic.may_read_pending:
+            state.delivery_watermarks, ends = ends, log_ends
+        else:
+            state.hidden_count = sum(end - ends[partition] for partition, end in log_ends.items())
+    previous_ends = {} if previous_poll is None else previous_poll.log_ends
+    window = 1 + 2 * PAGE_SIZE // len(partitions)
+    async for partition, end in sliced(ends.items()):
+        start = starts[partition]
+        if query.is_seek:
+            position = end if seek_offsets[partition] < 0 else min(max(seek_offsets[partition], start), end)
+            start, end = (start, position) if state.is_backward else (position, end)
+        elif query.is_live:
+            start = min(max(start, previous_ends.get(partition, end - PAGE_SIZE)), end)
+        if start < end:
+            state.ranges[partition] = OffsetRange(start, end, window)
+            state.offset_count += end - start
+    state.log_ends = previous_ends | ends
+    state.earlier_rows = () if previous_poll is None else previous_poll.list_rows()
+    return state
+
+
+def _explain_absence(state: ScanState, partition: int, offset: int) -> str:
+    if offset < state.log_ends[partition]:
+        return f"Partition {partition} has no record at offset {offset:,}. It was deleted, compacted or lost."
+    if offset < state.log_ends[partition] + state.hidden_count:
+        return "This record is not due yet. Reading it early needs the ALTER_CONFIGS permission on the topic."
+    return f"Partition {partition} has not reached offset {offset:,} yet."
+
+
+def _describe_record(
+    row: RecordRow, batch: BatchHeader, record: RecordView, *, key_format: str, value_format: str
+) -> RecordDetail:
+    try:
+        headers = read_headers(record, MAX_HEADERS + 1)
+    except InvalidBatch as error:
+        headers, row = [], row._replace(error=f"The headers cannot be read: {error}.")
+    if headers is None:
+        headers, row = [], row._replace(error="The headers are too large to show.")
+    return RecordDetail(
+        row=row,
+        batch=batch,
+        is_append_time=batch.timestamp_type is TimestampType.LOG_APPEND_TIME,
+        compression=CompressionType(batch.codec).name.lower(),
+        key=format_content(record.key(), key_format),
+        value=format_content(record.value(), value_format),
+        headers=[
+            (to_text(name, MAX_HEADER_BYTES), preview(value, 0, MAX_HEADER_BYTES))
+            for name, value in headers[:MAX_HEADERS]
+        ],
+        has_more_headers=len(headers) > MAX_HEADERS,
+    )

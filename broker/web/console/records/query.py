@@ -1,0 +1,144 @@
+"""The record browser's URL parameters, and the record filter that they describe."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
+from odradek.broker.web.server import HttpError
+from odradek.config.durations import parse_iso_datetime_ms
+from odradek.protocol.records.varint import encode_varint
+from odradek.protocol.records.view import RecordView
+
+MAX_HEADERS = 200
+"""Further headers of a record are neither searched nor shown."""
+MAX_HEADERS_SIZE_BYTES = 1 << 20
+"""Decoding a header name of invalid UTF-8 holds the GIL for about 45 ms per MiB."""
+_BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
+
+
+class RecordQuery(NamedTuple):
+    """The parameters of a record list as the user typed them. All are optional."""
+
+    key: str = ""
+    key_match: str = ""
+    """"contains", or empty for the whole key."""
+    header: str = ""
+    """A header name, optionally followed by "=" and a part of its value."""
+    text: str = ""
+    """Searched for in the key, the value and the headers."""
+    partition: str = ""
+    start: str = ""
+    """"oldest", "live", or empty for the newest records. An offset or time takes precedence over "oldest"."""
+    offset: str = ""
+    time: str = ""
+    before: str = ""
+    """If set, list the records before the offset or time instead of those from it on."""
+    markers: str = ""
+    """If set, include transaction markers."""
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the list follows the end of the log."""
+        return self.start == "live"
+
+    @property
+    def is_search(self) -> bool:
+        """Whether records are filtered by their contents."""
+        return bool(self.key or self.header or self.text)
+
+    @property
+    def is_seek(self) -> bool:
+        """Whether the list starts at an offset or time."""
+        return bool(self.offset or self.time) and not self.is_live
+
+    @property
+    def is_newest_first(self) -> bool:
+        """Whether the log is read backwards."""
+        return bool(self.before) if self.is_seek else self.start != "oldest"
+
+    def url(self, **changes: str) -> str:
+        """Return the relative URL of this list with some parameters changed or added."""
+        return "?" + urlencode({name: value for name, value in (self._asdict() | changes).items() if value})
+
+
+def parse_record_query(query_string: str) -> tuple[RecordQuery, str]:
+    """Return the query and the cursor, which is empty for the first page, or raise HttpError."""
+    params = parse_params(query_string)
+    return RecordQuery(*(params.get(name, "") for name in RecordQuery._fields)), params.get("cursor", "")
+
+
+def parse_number(text: str, name: str) -> int:
+    """Parse a partition or offset, which may have been copied with thousands separators, or raise HttpError."""
+    digits = text.strip().replace(",", "")
+    if not (digits.isascii() and digits.isdigit() and len(digits) <= 19 and int(digits) < 2**63):
+        raise HttpError(BAD_REQUEST, f"The {name} must be a whole number that is not negative.")
+    return int(digits)
+
+
+def parse_time_ms(text: str) -> int:
+    """Parse epoch milliseconds or an ISO 8601 time, which defaults to UTC, or raise HttpError."""
+    text = text.strip()
+    if text.isdigit():
+        return parse_number(text, "time")
+    time_ms = parse_iso_datetime_ms(text.removesuffix(" UTC"))
+    if time_ms is None:
+        raise HttpError(BAD_REQUEST, "The time must look like 2026-01-31 14:05, or be epoch milliseconds.")
+    return max(time_ms, 0)
+
+
+class RecordFilter:
+    """Matches the records that meet all conditions of a query. Comparisons are on bytes, so case matters."""
+
+    def __init__(self, query: RecordQuery) -> None:
+        name, _, value = query.header.partition("=")
+        self._key, self._text = _to_bytes(query.key), _to_bytes(query.text)
+        self._is_whole_key = query.key_match != "contains"
+        self.is_search = query.is_search
+        self._has_header = bool(query.header)
+        self._header_name, self._header_value = _to_bytes(name), _to_bytes(value)
+        key = _with_length(self._key) if self._key and self._is_whole_key else self._key
+        header_name = _with_length(self._header_name) if self._header_name else b""
+        self.needle = key or max(self._text, self._header_value, header_name, key=len)
+        """Bytes that the encoding of every matching record contains. Batches without them need no decoding."""
+
+    def matches(self, record: RecordView) -> bool:
+        """Return whether a record meets the conditions, or raise InvalidBatch if its headers are malformed."""
+        if self._key:
+            key = record.key() or b""
+            if key != self._key if self._is_whole_key else self._key not in key:
+                return False
+        if self._has_header and not any(
+            self._header_name in (name, b"") and self._header_value in value
+            for name, value in _list_searched_headers(record)
+        ):
+            return False
+        return (
+            not self._text
+            or self._text in (record.value() or b"")
+            or self._text in (record.key() or b"")
+            or any(self._text in name or self._text in value for name, value in _list_searched_headers(record))
+        )
+
+
+def _to_bytes(text: str) -> bytes:
+    r"""Encode text as UTF-8, in which `\xNN` stands for one byte."""
+    return _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode())
+
+
+def _with_length(field: bytes) -> bytes:
+    return bytes(encode_varint(len(field))) + field
+
+
+def read_headers(record: RecordView, max_count: int) -> list[tuple[bytes, bytes | None]] | None:
+    """Return a record's first `max_count` headers, or None if its headers are too large. Raises InvalidBatch."""
+    excess_bytes = record.body_size - MAX_HEADERS_SIZE_BYTES
+    if excess_bytes > 0 and excess_bytes > len(record.key() or b"") + len(record.value() or b""):
+        return None
+    return [(name.encode("utf-8", "surrogateescape"), value) for name, value in record.headers(max_count=max_count)]
+
+
+def _list_searched_headers(record: RecordView) -> list[tuple[bytes, bytes]]:
+    return [(name, value or b"") for name, value in read_headers(record, MAX_HEADERS) or ()]

@@ -1,0 +1,466 @@
+"""Finds a page of records in several partitions, in bounded steps that a later request can continue.
+
+A page holds the first records, in the order of a merge by timestamp that keeps each partition in offset order. Each
+step fetches from the partition that is furthest behind in that order, until no partition can improve the page. A log is
+read backwards in windows whose size adapts to the record size.
+
+Batches are searched on the event loop in very short slices. A thread would compete for the GIL, which costs the loop a
+switch interval after each of its system calls. Only large batches are decompressed in a thread, which releases the GIL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import insort
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from heapq import heapify, heappop, heappush, nsmallest
+from operator import attrgetter
+from time import monotonic
+from typing import NamedTuple
+
+from odradek.broker.api.fetch.list_offsets import EARLIEST, EARLIEST_LOCAL
+from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.slicing import collect
+from odradek.broker.web.console.client import QuotaExceeded
+from odradek.broker.web.console.records.client import ERROR_NAMES, PartitionUnavailable, TopicClient
+from odradek.broker.web.console.records.content import SCHEMA_PREFIX_SIZE, Preview, find_schema_id, preview
+from odradek.broker.web.console.records.query import RecordFilter
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.fetch import PartitionData
+from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, has_valid_crc, iter_batches
+from odradek.protocol.records.compression import decompress
+from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
+from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded, RecordsError
+from odradek.protocol.records.view import RecordView, view_records
+
+PAGE_SIZE = 50
+REQUEST_TIME_S = 1.0
+REQUEST_BYTES = 256 << 20
+"""A request starts no further fetch after this time, or after fetching and decompressing this much."""
+BATCH_TIME_S = 5.0
+"""A batch that takes longer to search is reported as unreadable."""
+MIN_SLICE_S, MAX_SLICE_S = 0.00005, 0.002
+BUSY_SLICE_RATIO = 0.25
+"""On a busy broker, a slice lasts this fraction of the time that other work took since the previous slice.
+
+A list without a filter is short work, and always uses the longest slice.
+"""
+MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 128 << 10
+"""Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in `make bench-console`."""
+PREFETCH_PARTITIONS = 32
+"""A list without a filter needs little from each partition, so its first fetches are combined."""
+FIND_CHUNK_BYTES = 64 << 10
+MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES = 16 << 10, 128 << 10
+MAX_DECOMPRESSED_BYTES = 15 << 20
+"""As large as a stored batch may be. It also bounds a download, which is copied on the event loop."""
+MAX_EMPTY_FETCHES = 3
+EMPTY_FETCH_BACKOFF_S = 0.02
+_BEFORE_ALL_TIMES = -(2**65)
+_RANK = attrgetter("rank")
+_MARK_BY_CONTROL_TYPE: dict[int, str] = {ControlRecordType.COMMIT: "commit", ControlRecordType.ABORT: "abort"}
+
+Rank = tuple[int, int, int]
+"""The sort key of a record: (time, partition, offset). Time and offset are negated when reading backwards."""
+
+
+class RecordRow(NamedTuple):
+    """A record in a list, or a range of offsets that could not be read."""
+
+    partition: int
+    offset: int
+    timestamp: int | None = None
+    key: Preview | None = None
+    value: Preview | None = None
+    schema_id: int | None = None
+    producer_id: int = -1
+    marks: tuple[str, ...] = ()
+    """Any of tombstone, aborted, open, unstable, pending, commit, abort and control. See record_macros.html."""
+    error: str = ""
+
+
+class Match(NamedTuple):
+    """A row, with its sort key and the offset that follows it in the log."""
+
+    rank: Rank
+    row: RecordRow
+    next_offset: int
+
+
+class OffsetRange(NamedTuple):
+    """The offsets of a partition that remain to be read."""
+
+    start: int
+    end: int
+    window: int
+    """The number of offsets that the next backward fetch covers."""
+    time_rank: int = _BEFORE_ALL_TIMES
+    """No remaining record ranks before this time."""
+    fetch_bytes: int = MIN_FETCH_BYTES
+    empty_fetches: int = 0
+
+
+@dataclass
+class ScanState:
+    """The progress of a scan. It holds nothing that belongs to one HTTP request."""
+
+    is_backward: bool
+    ranges: dict[int, OffsetRange] = field(default_factory=dict)
+    log_ends: dict[int, int] = field(default_factory=dict)
+    """The end offsets when the scan began."""
+    delivery_watermarks: dict[int, int] = field(default_factory=dict)
+    """By partition; empty unless the scan includes records that are not yet due."""
+    hidden_count: int = 0
+    """The offsets that are left out because they are not yet due."""
+    errors: dict[int, str] = field(default_factory=dict)
+    """The partitions that were given up, with the reason."""
+    offset_count: int = 0
+    """The initial size of all ranges."""
+    matches: list[Match] = field(default_factory=list)
+    """The best candidates for the page, in order."""
+    is_page_complete: bool = False
+    earlier_rows: tuple[RecordRow, ...] = ()
+    """The rows that previous polls of a live search found."""
+
+    def list_rows(self) -> tuple[RecordRow, ...]:
+        """Return the rows of the page."""
+        return (*(match.row for match in self.matches), *self.earlier_rows)[:PAGE_SIZE]
+
+    def count_remaining_offsets(self, *, includes_failed: bool) -> int:
+        """Return the number of offsets that neither this nor an earlier page has covered."""
+        return sum(
+            max(remaining.end - remaining.start, 0)
+            for partition, remaining in self.ranges.items()
+            if includes_failed or partition not in self.errors
+        )
+
+    def resume(self) -> ScanState:
+        """Return a copy that continues this page, or begins the next one if this one is complete."""
+        matches = [] if self.is_page_complete else list(self.matches)
+        ranges, errors = dict(self.ranges), dict(self.errors)
+        return replace(self, ranges=ranges, errors=errors, matches=matches, is_page_complete=False)
+
+
+class _Batch(NamedTuple):
+    data: bytes
+    position: int
+    header: BatchHeader
+    is_aborted: bool
+    is_stable: bool
+
+
+class RecordScanner:
+    """Advances a scan during one HTTP request.
+
+    Args:
+        state: Updated in place.
+        client: Reads the topic.
+        record_filter: Selects the records.
+        includes_markers: Whether to list control records.
+        run_in_executor: Runs the decompression of large batches.
+        decode_lock: Shared by all scans, so that neither their time slices nor their decompressed batches add up.
+        on_record: Called with each record that becomes a candidate for the page.
+    """
+
+    def __init__(
+        self,
+        state: ScanState,
+        client: TopicClient,
+        record_filter: RecordFilter,
+        *,
+        includes_markers: bool,
+        run_in_executor: RunInExecutor,
+        decode_lock: asyncio.Lock,
+        on_record: Callable[[BatchHeader, RecordView], None] | None = None,
+    ) -> None:
+        self._state = state
+        self._ranges = state.ranges
+        self._client = client
+        self._filter = record_filter
+        self._includes_markers = includes_markers
+        self._run_in_executor = run_in_executor
+        self._decode_lock = decode_lock
+        self._on_record = on_record
+        self._min_slice_s = MIN_SLICE_S if record_filter.is_search else MAX_SLICE_S
+        self._sign = -1 if state.is_backward else 1
+        self._deadline_s = self._slice_end_s = 0.0
+        self._bytes_read = 0
+
+    async def run(self) -> None:
+        """Scan until the page is complete or the limits of one request are reached. Each call makes some progress.
+
+        Raises:
+            QuotaExceeded: The user is throttled, and nothing could be read.
+        """
+        state = self._state
+        self._deadline_s, self._bytes_read = monotonic() + REQUEST_TIME_S, 0
+        queue = await collect(self._next_rank(partition) for partition in self._ranges if self._is_needed(partition))
+        heapify(queue)
+        unread = set() if self._filter.is_search else {partition for _, partition, _ in queue}
+        while queue and self._fits_page(queue[0]):
+            if queue[0][1] in unread and len(unread) > 1:
+                upcoming = [partition for _, partition, _ in nsmallest(PREFETCH_PARTITIONS, queue)]
+                offsets = {partition: self._fetch_offset(partition) for partition in upcoming if partition in unread}
+                await self._client.prefetch(offsets, MIN_FETCH_BYTES)
+                unread.difference_update(offsets)
+            partition = queue[0][1]
+            try:
+                await self._read(partition)
+            except PartitionUnavailable as error:
+                state.errors[partition] = str(error)
+            except QuotaExceeded:
+                if not self._bytes_read:
+                    raise
+                break
+            heappop(queue)
+            if self._is_needed(partition):
+                heappush(queue, self._next_rank(partition))
+            if self._is_exhausted():
+                break
+        state.is_page_complete = not (queue and self._fits_page(queue[0]))
+        await self._mark_open_transactions()
+
+    def _is_exhausted(self) -> bool:
+        return monotonic() >= self._deadline_s or self._bytes_read >= REQUEST_BYTES
+
+    async def _yield(self) -> None:
+        paused_s = monotonic()
+        await asyncio.sleep(0)
+        now_s = monotonic()
+        self._slice_end_s = now_s + min(max(BUSY_SLICE_RATIO * (now_s - paused_s), self._min_slice_s), MAX_SLICE_S)
+
+    # --- the page and the remaining ranges
+
+    def _next_rank(self, partition: int) -> Rank:
+        remaining = self._ranges[partition]
+        return remaining.time_rank, partition, 1 - remaining.end if self._state.is_backward else remaining.start
+
+    def _fits_page(self, rank: Rank) -> bool:
+        matches = self._state.matches
+        return len(matches) < PAGE_SIZE or rank < matches[-1].rank
+
+    def _is_needed(self, partition: int) -> bool:
+        """Return whether a partition may still have a record for this page."""
+        remaining = self._ranges[partition]
+        is_readable = remaining.start < remaining.end and partition not in self._state.errors
+        return is_readable and self._fits_page(self._next_rank(partition))
+
+    def _update(self, partition: int, **changes: int) -> None:
+        self._ranges[partition] = self._ranges[partition]._replace(**changes)
+
+    def _advance(self, partition: int, start: int, end: int, time_rank: int, matches: Sequence[Match] = ()) -> None:
+        """Mark offsets as read and add their matches. Matches that drop off the page become unread again."""
+        remaining, page, is_backward = self._ranges[partition], self._state.matches, self._state.is_backward
+        if is_backward:
+            self._update(partition, end=min(start, remaining.end), time_rank=time_rank)
+        else:
+            self._update(partition, start=max(end, remaining.start), time_rank=time_rank)
+        for match in matches:
+            insort(page, match, key=_RANK)
+        while len(page) > PAGE_SIZE:
+            rank, row, next_offset = page.pop()
+            bound = {"end": next_offset} if is_backward else {"start": row.offset}
+            self._update(row.partition, time_rank=rank[0], **bound)
+
+    def _skip_unreadable(self, partition: int, start: int, end: int, reason: str) -> None:
+        remaining = self._ranges[partition]
+        start = max(start, remaining.start)
+        end = max(min(end, remaining.end), start + 1)
+        offsets = f"Offsets {start:,} to {end - 1:,}" if end - start > 1 else f"Offset {start:,}"
+        row = RecordRow(partition, start, error=f"{offsets} cannot be read: {reason}.")
+        match = Match((remaining.time_rank, partition, self._sign * start), row, end)
+        self._advance(partition, start, end, remaining.time_rank, [match])
+
+    # --- fetching
+
+    def _fetch_offset(self, partition: int) -> int:
+        remaining = self._ranges[partition]
+        return max(remaining.start, remaining.end - remaining.window) if self._state.is_backward else remaining.start
+
+    async def _read(self, partition: int) -> None:
+        """Fetch once from a partition, and update its range and the page."""
+        remaining, offset = self._ranges[partition], self._fetch_offset(partition)
+        if monotonic() >= self._slice_end_s:
+            await self._yield()
+        result = await self._client.fetch(partition, offset, remaining.fetch_bytes)
+        if result is None:
+            return
+        if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
+            log_start_offset = await self._client.get_offset(partition, EARLIEST)
+            if log_start_offset <= offset:
+                raise PartitionUnavailable(ErrorCode.OFFSET_OUT_OF_RANGE.name)
+            self._update(partition, start=log_start_offset)
+        elif result.error_code:
+            raise PartitionUnavailable(ERROR_NAMES[result.error_code])
+        elif result.high_watermark < remaining.end:
+            self._update(partition, end=result.high_watermark)
+        elif result.records:
+            self._update(partition, fetch_bytes=min(4 * remaining.fetch_bytes, MAX_FETCH_BYTES), empty_fetches=0)
+            async with self._decode_lock:
+                await self._read_batches(partition, offset, result)
+        else:
+            await self._handle_empty_fetch(partition, offset)
+
+    async def _handle_empty_fetch(self, partition: int, offset: int) -> None:
+        """Wait for a download from the remote tier. In the local log, the rest is damaged or the disk is stalled."""
+        remaining = self._ranges[partition]
+        is_local = offset >= await self._client.get_offset(partition, EARLIEST_LOCAL)
+        if remaining.empty_fetches + is_local < MAX_EMPTY_FETCHES:
+            self._update(partition, empty_fetches=remaining.empty_fetches + is_local)
+            await asyncio.sleep(EMPTY_FETCH_BACKOFF_S)
+        else:
+            self._update(partition, empty_fetches=0, window=4 * remaining.window)
+            self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
+
+    async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> None:
+        if monotonic() >= self._slice_end_s:
+            await self._yield()
+        remaining, is_backward = self._ranges[partition], self._state.is_backward
+        batches, end = await self._list_batches(result, remaining.end)
+        if end <= offset:
+            raise PartitionUnavailable(f"the batch header at offset {offset:,} is corrupt")
+        if is_backward and end < remaining.end:  # the window was too large, or it spans two segments
+            missed = remaining.end - end
+            self._update(partition, window=min(missed, max(missed // 2, (end - offset) * 3 // 4, 1)))
+            return
+        start = min(offset, batches[0].header.base_offset) if batches else offset
+        used_bytes = batches[-1].position + batches[-1].header.size_bytes if batches else 1
+        self._update(partition, window=1 + int((end - start) * min(4, 0.8 * remaining.fetch_bytes / used_bytes)))
+        for batch in reversed(batches) if is_backward else batches:
+            await self._read_batch(partition, batch)
+            if not self._is_needed(partition) or self._is_exhausted():
+                return
+        self._advance(partition, start, end, self._ranges[partition].time_rank)
+
+    async def _list_batches(self, result: PartitionData, end_offset: int) -> tuple[list[_Batch], int]:
+        """Return the fetched batches that begin below `end_offset`, and the offset up to which they are complete."""
+        assert isinstance(result.records, bytes | bytearray | memoryview)
+        data, end = bytes(result.records), -1
+        batches: list[_Batch] = []
+        self._bytes_read += len(data)
+        tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in result.aborted_transactions or ())
+        with suppress(RecordsError):  # the next fetch starts at the corrupt batch
+            for position, header in iter_batches(data):
+                if monotonic() >= self._slice_end_s:
+                    await self._yield()
+                if header.base_offset >= end_offset:
+                    return batches, end_offset
+                is_aborted = tracker.is_aborted(data, position, header)
+                is_stable = header.base_offset < result.last_stable_offset
+                batches.append(_Batch(data, position, header, is_aborted, is_stable))
+                end = header.next_offset
+        return batches, min(end, end_offset)
+
+    # --- searching one batch
+
+    async def _read_batch(self, partition: int, batch: _Batch) -> None:
+        header, time_rank = batch.header, self._ranges[partition].time_rank
+        if self._state.is_backward:
+            time_rank = max(time_rank, -header.max_timestamp)
+            if not self._fits_page((time_rank, partition, -header.last_offset)):
+                self._advance(partition, header.next_offset, header.next_offset, time_rank)
+                return
+        matches = []
+        try:
+            for record in await self._find_records(batch, self._ranges[partition]):
+                row = self._build_row(partition, batch, record)
+                time_rank = max(time_rank, self._sign * (row.timestamp or 0))
+                matches.append(Match((time_rank, partition, self._sign * row.offset), row, row.offset + 1))
+                if not self._fits_page(matches[-1].rank):
+                    break
+                if self._on_record is not None:
+                    self._on_record(header, record)
+                if monotonic() >= self._slice_end_s:
+                    await self._yield()
+        except RecordsError as error:
+            self._skip_unreadable(partition, header.base_offset, header.next_offset, str(error))
+        else:
+            time_rank = max(time_rank, self._sign * header.max_timestamp)
+            self._advance(partition, header.base_offset, header.next_offset, time_rank, matches)
+
+    async def _find_records(self, batch: _Batch, remaining: OffsetRange) -> Iterable[RecordView]:
+        """Return a batch's first matches in reading order. One more than a page shows where the next page begins."""
+        data, position, header, _, _ = batch
+        if monotonic() >= self._slice_end_s:
+            await self._yield()
+        if not has_valid_crc(data, position, header):
+            raise CorruptBatch("the batch has a wrong CRC")
+        if header.record_count <= 0 or (header.is_control and not self._includes_markers):
+            return ()
+        start, end = position + HEADER_SIZE, position + header.size_bytes
+        if header.codec:
+            data = await self._decompress(header.codec, memoryview(data)[start:end])
+            start, end = 0, len(data)
+        if not await self._contains_needle(data, start, end):
+            return ()
+        found: deque[RecordView] = deque(maxlen=PAGE_SIZE + 1)
+        deadline_s = monotonic() + BATCH_TIME_S
+        for record in view_records(data, header.record_count, start, end):
+            offset = header.base_offset + record.offset_delta
+            if offset >= remaining.end or (len(found) > PAGE_SIZE and not self._state.is_backward):
+                break
+            if offset >= remaining.start and self._filter.matches(record):
+                found.append(record)
+            if monotonic() >= self._slice_end_s:
+                if monotonic() >= deadline_s:
+                    raise RecordsError(f"the batch of {header.record_count:,} records takes too long to decode")
+                await self._yield()
+        return reversed(found) if self._state.is_backward else found
+
+    async def _decompress(self, codec: int, payload: memoryview) -> bytes:
+        data = None
+        if len(payload) <= MAX_INLINE_INPUT_BYTES:
+            with suppress(InlineLimitExceeded):
+                data = decompress(codec, payload, max_size=MAX_INLINE_OUTPUT_BYTES, inline=True)
+        if data is None:
+            data = await self._run_in_executor(lambda: decompress(codec, payload, max_size=MAX_DECOMPRESSED_BYTES))
+        self._bytes_read += len(data)
+        return data
+
+    async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
+        needle = self._filter.needle
+        for position in range(start, end, FIND_CHUNK_BYTES):
+            if monotonic() >= self._slice_end_s:
+                await self._yield()
+            if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
+                return True
+        return False
+
+    def _build_row(self, partition: int, batch: _Batch, record: RecordView) -> RecordRow:
+        header, key, value = batch.header, record.key(), record.value()
+        offset = header.base_offset + record.offset_delta
+        is_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
+        timestamp = header.max_timestamp if is_append_time else header.base_timestamp + record.timestamp_delta
+        if header.is_control:
+            mark = _MARK_BY_CONTROL_TYPE.get(parse_control_type(key), "control")
+            return RecordRow(partition, offset, timestamp, producer_id=header.producer_id, marks=(mark,))
+        conditions = {
+            "tombstone": value is None,
+            "aborted": batch.is_aborted,
+            "unstable": not (batch.is_stable or batch.is_aborted),
+            "pending": offset >= self._state.delivery_watermarks.get(partition, offset + 1),
+        }
+        schema_id = find_schema_id(value)
+        return RecordRow(
+            partition=partition,
+            offset=offset,
+            timestamp=timestamp,
+            key=preview(key),
+            value=preview(value, 0 if schema_id is None else SCHEMA_PREFIX_SIZE),
+            schema_id=schema_id,
+            producer_id=header.producer_id,
+            marks=tuple(mark for mark, is_set in conditions.items() if is_set),
+        )
+
+    async def _mark_open_transactions(self) -> None:
+        """Among the records above the last stable offset, tell those of open transactions from those that wait."""
+        matches = self._state.matches
+        for partition in {match.row.partition for match in matches if "unstable" in match.row.marks}:
+            with suppress(PartitionUnavailable, QuotaExceeded):
+                first_offsets = await self._client.find_open_transactions(partition)
+                for index, (rank, row, next_offset) in enumerate(matches):
+                    if row.partition == partition and row.offset >= first_offsets.get(row.producer_id, next_offset):
+                        marks = tuple("open" if mark == "unstable" else mark for mark in row.marks)
+                        matches[index] = Match(rank, row._replace(marks=marks), next_offset)

@@ -1,0 +1,279 @@
+"""The topic and group pages and their lists. In a cluster, they combine the state of all brokers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from odradek.broker.runtime.slicing import collect
+from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
+from odradek.broker.web.console.actions.settings import describe_settings
+from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
+from odradek.broker.web.console.model import (
+    GroupDetail,
+    GroupRow,
+    Inventory,
+    OffsetRow,
+    PartitionRow,
+    SettingRow,
+    TopicDetail,
+    TopicRow,
+)
+from odradek.broker.web.console.pagination import (
+    BAD_REQUEST,
+    GROUP_SORT_KEYS,
+    KEEP_ORDER,
+    TOPIC_SORT_KEYS,
+    ListQuery,
+    ResultPage,
+    paginate,
+    parse_list_query,
+    parse_params,
+    sorted_slice,
+)
+from odradek.broker.web.console.peers import read_from, read_from_all
+from odradek.broker.web.console.readers.groups import (
+    MAX_TIMESTAMP_LOOKUPS,
+    SHARE_GROUP_TYPE,
+    find_coordinator,
+    read_group,
+    read_groups,
+    read_record_timestamps,
+)
+from odradek.broker.web.console.readers.health import read_broker_summary
+from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
+from odradek.broker.web.console.readers.retention import read_retention
+from odradek.broker.web.console.rendering import render
+from odradek.broker.web.server import HttpError
+
+NOT_FOUND = "404 Not Found"
+MAX_NUMBER_DIGITS = 19
+_SUMMED_FIELDS = [
+    "segment_count",
+    "size_bytes",
+    "record_count",
+    "records_in",
+    "bytes_in",
+    "bytes_out",
+    "pending_count",
+    "remote_size_bytes",
+]
+
+
+async def gather_inventory(page: PageContext) -> Inventory:
+    """Return the inventory of this broker, with the topic totals and the groups of all brokers that respond."""
+    results, _ = await read_from_all(page, read_inventory)
+    own, *peers = parts = list(results.values())
+
+    def merge() -> Inventory:
+        return own._replace(
+            topics=tuple(merge_topics(*(part.topics for part in parts))),
+            groups=_merge_groups(part.groups for part in parts),
+            groups_error=next((part.groups_error for part in parts if part.groups_error), ""),
+        )
+
+    return await page.run_in_executor(merge) if peers else own
+
+
+async def show_topics(page: PageContext) -> PageRenderers:
+    """List the topics."""
+    query = parse_list_query(page.request.query, TOPIC_SORT_KEYS)
+    results, missing_brokers = await read_from_all(page, read_hosted_topics)
+    broker = read_broker_summary(page.components, page.user)
+
+    def result_page() -> ResultPage[TopicRow]:
+        return paginate(merge_topics(*results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
+
+    return PageRenderers(
+        lambda: render(
+            "topics.html",
+            broker=broker,
+            page=result_page(),
+            missing_brokers=missing_brokers,
+            has_actions=page.user.has_data_access,
+        ),
+        result_page,
+    )
+
+
+def merge_topics(own_rows: Iterable[TopicRow], *peer_rows: Iterable[TopicRow]) -> list[TopicRow]:
+    """Add the partitions that other brokers have reported. `elsewhere_count` is then the number of unreported ones."""
+    rows = {row.name: row for row in own_rows}
+    for peer in chain(*peer_rows):
+        hosted_count = peer.partition_count - peer.offline_count - peer.elsewhere_count
+        if hosted_count and (row := rows.get(peer.name)) is not None:
+            sums = {
+                name: (getattr(row, name) or 0) + value
+                for name in _SUMMED_FIELDS
+                if (value := getattr(peer, name)) is not None
+            }
+            rows[peer.name] = row._replace(elsewhere_count=max(row.elsewhere_count - hosted_count, 0), **sums)
+    return list(rows.values())
+
+
+async def show_groups(page: PageContext) -> PageRenderers:
+    """List the groups."""
+    query = parse_list_query(page.request.query, GROUP_SORT_KEYS)
+    results, missing_brokers = await read_from_all(page, read_groups, None)
+    error = next((error for _, error in results.values() if error), "")
+    broker = read_broker_summary(page.components, page.user)
+
+    def result_page() -> ResultPage[GroupRow]:
+        rows = _merge_groups(rows for rows, _ in results.values())
+        return paginate(rows, query, GROUP_SORT_KEYS, lambda row: row.group_id)
+
+    return PageRenderers(
+        lambda: render("groups.html", broker=broker, page=result_page(), error=error, missing_brokers=missing_brokers),
+        result_page,
+    )
+
+
+def _merge_groups(lists: Iterable[Iterable[GroupRow]]) -> tuple[GroupRow, ...]:
+    """Concatenate the lists. While its coordinator moves, a group can be in two of them."""
+    return tuple({row.group_id: row for rows in lists for row in rows}.values())
+
+
+async def show_topic(page: PageContext) -> PageRenderers:
+    """Show a topic's totals, settings, consumers and partitions."""
+    query = parse_list_query(page.request.query, KEEP_ORDER)
+    _check_topic(page)
+    results, missing_brokers = await read_from_all(page, read_topic, page.name)
+    if results[page.components.config.node_id] is None:
+        raise HttpError(NOT_FOUND, "topic not found")
+    own, *peers = parts = [part for part in results.values() if part is not None]
+    broker, settings = read_broker_summary(page.components, page.user), await _read_settings(page)
+
+    def build_detail() -> TopicDetail:
+        led: dict[int, PartitionRow] = {
+            row.partition: row for peer in peers for row in peer.partitions if not row.is_elsewhere
+        }
+        return TopicDetail(
+            broker=broker,
+            name=page.name,
+            partitions=tuple(led.get(row.partition, row) if row.is_elsewhere else row for row in own.partitions),
+            totals=merge_topics(*([part.totals] for part in parts))[0],
+            settings=settings,
+            groups=_merge_groups(part.groups for part in parts),
+            groups_error=next((part.groups_error for part in parts if part.groups_error), ""),
+            missing_brokers=tuple(missing_brokers),
+        )
+
+    def render_html() -> str:
+        detail = build_detail()
+        partitions = paginate(detail.partitions, query, KEEP_ORDER, lambda row: str(row.partition))
+        return render("topic.html", page=partitions, **detail._asdict())
+
+    return PageRenderers(render_html, build_detail)
+
+
+def _check_topic(page: PageContext) -> None:
+    coordinators = page.components.get_coordinators()
+    is_authorized = page.user.is_authorized(TOPIC_DESCRIBE, page.name, is_audited=True)
+    if not is_authorized or coordinators is None or page.name not in coordinators.image.topics_by_name:
+        raise HttpError(NOT_FOUND, "topic not found")
+
+
+async def _read_settings(page: PageContext) -> tuple[SettingRow, ...] | None:
+    """Return None if the user may not describe the settings, and no rows if they are unavailable."""
+    if not page.user.is_authorized(TOPIC_DESCRIBE_CONFIGS, page.name):
+        return None
+    try:
+        settings = await describe_settings(page) or {}
+    except HttpError:
+        return ()
+    values = {name: setting.value for name, setting in settings.items()}
+    relevant = {"cleanup.policy", "retention.ms", "retention.bytes", "segment.ms", "segment.bytes"}
+    if "compact" in values.get("cleanup.policy", ""):
+        relevant |= {"min.compaction.lag.ms", "max.compaction.lag.ms", "delete.retention.ms"}
+    if values.get("remote.storage.enable") == "true" or page.components.cluster is not None:
+        relevant |= {"local.retention.ms", "local.retention.bytes"}
+    return tuple(
+        SettingRow(name, setting.value, setting.explain(setting.value), setting.source, setting.is_override)
+        for name, setting in settings.items()
+        if setting.is_override or name in relevant
+    )
+
+
+async def show_retention(page: PageContext) -> PageRenderers:
+    """Show a partition's segments, and when the record at the requested offset will be deleted."""
+    _check_topic(page)
+    if not page.user.is_authorized(TOPIC_DESCRIBE_CONFIGS, page.name, is_audited=True):
+        raise HttpError("403 Forbidden", "deletion times reveal the topic's settings, so they require DESCRIBE_CONFIGS")
+    page_number = parse_list_query(page.request.query, KEEP_ORDER).page
+    params = parse_params(page.request.query)
+    partition, offset = _parse_number(params, "partition") or 0, _parse_number(params, "offset")
+    leader = page.client.find_leader(page.name, partition)
+    partition_count = len(page.client.image.topics_by_name[page.name].partitions)
+    detail = await read_from(page, leader, read_retention, page.name, partition, offset, page_number)
+    if detail is None:
+        raise HttpError("503 Service Unavailable", f"partition {partition} is offline or is moving to another broker")
+    return page.page(
+        "retention.html",
+        name=page.name,
+        partition=partition,
+        partition_count=partition_count,
+        offset=offset,
+        log=detail,
+    )._replace(json_value=lambda: detail)
+
+
+def _parse_number(params: dict[str, str], name: str) -> int | None:
+    text = params.get(name, "").replace(",", "").strip()  # offsets are shown with thousands separators
+    if text and not (text.isascii() and text.isdigit() and len(text) <= MAX_NUMBER_DIGITS):
+        raise HttpError(BAD_REQUEST, f"{name} must be a non-negative integer")
+    return int(text) if text else None
+
+
+async def show_group(page: PageContext) -> PageRenderers:
+    """Show a group's lag, members and offsets, as its coordinator reports them."""
+    query, detail = parse_list_query(page.request.query, KEEP_ORDER), None
+    if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
+        detail = await read_from(page, find_coordinator(page.components, page.name), read_group, page.name)
+    if detail is None:
+        raise HttpError(NOT_FOUND, "group not found")
+    offsets = await _add_lag_seconds(page, detail, query)
+    shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
+    return PageRenderers(
+        lambda: render(
+            "group.html",
+            page=_paginate_offsets(offsets, query),
+            has_actions=page.user.has_data_access,
+            **shown._asdict(),
+        ),
+        lambda: shown,
+    )
+
+
+def _paginate_offsets(offsets: Sequence[OffsetRow], query: ListQuery) -> ResultPage[OffsetRow]:
+    return paginate(offsets, query, KEEP_ORDER, lambda row: row.topic)
+
+
+async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQuery) -> tuple[OffsetRow, ...]:
+    """Ask the leaders for the ages of the next records of the rows on the page, and of those with the most lag."""
+
+    def select_rows() -> list[OffsetRow]:
+        largest = sorted_slice(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
+        candidates = dict.fromkeys((*_paginate_offsets(detail.offsets, query).rows, *largest))
+        return [row for row in candidates if (row.lag or 0) > 0][:MAX_TIMESTAMP_LOOKUPS]
+
+    if detail.group.group_type == SHARE_GROUP_TYPE or not (rows := await page.run_in_executor(select_rows)):
+        return detail.offsets
+    columns = ([row.topic for row in rows], [row.partition for row in rows], [row.committed_offset for row in rows])
+    results, _ = await read_from_all(page, read_record_timestamps, *columns)
+    now_ms = page.components.clock.now_ms()
+    updated = {
+        row: row._replace(lag_seconds=max(now_ms - timestamp_ms, 0) / 1000)
+        for timestamps in results.values()
+        for row, timestamp_ms in zip(rows, timestamps, strict=True)
+        if timestamp_ms is not None
+    }
+    return tuple(await collect(updated.get(row, row) for row in detail.offsets))
+
+
+PAGES: dict[str, PageHandler] = {
+    "/topics": show_topics,
+    "/topics/*": show_topic,
+    "/topics/*/retention": show_retention,
+    "/groups": show_groups,
+    "/groups/*": show_group,
+}

@@ -1,0 +1,41 @@
+"""JSON serialization of the status model. Field names become object keys.
+
+The `inventory` key of the overview holds the lists of topics, groups and log directories.
+"""
+
+from __future__ import annotations
+
+import json
+from enum import Enum
+from typing import Any
+
+from odradek.broker.web.console.model import BrokerHealth, Overview
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE, top_groups, top_topics
+
+
+def truncate_overview(overview: Overview) -> Overview:
+    """Limit the overview to one page of topics and groups. `/topics` and `/groups` list the rest."""
+    inventory = overview.inventory
+    return overview._replace(
+        inventory=inventory._replace(
+            topics=top_topics(inventory.topics, ROWS_PER_PAGE), groups=top_groups(inventory.groups, ROWS_PER_PAGE)
+        )
+    )
+
+
+def encode_json(value: Any) -> bytes:
+    """Serialize a model value as UTF-8 JSON."""
+    return json.dumps(_to_json_value(value), ensure_ascii=False, indent=1).encode() + b"\n"
+
+
+def _to_json_value(value: Any) -> Any:
+    if isinstance(value, BrokerHealth):
+        listed = value._replace(issues=value.issues[:ROWS_PER_PAGE])
+        return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(listed)}
+    if isinstance(value, tuple):
+        return _to_json_object(value) if hasattr(value, "_asdict") else [_to_json_value(item) for item in value]
+    return value.value if isinstance(value, Enum) else value
+
+
+def _to_json_object(value: Any) -> dict[str, Any]:
+    return {name: _to_json_value(field) for name, field in zip(value._fields, value, strict=True)}

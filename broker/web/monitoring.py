@@ -1,0 +1,156 @@
+"""The monitoring HTTP listener: wires the metrics, health and status endpoints to the broker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+
+from odradek.broker.monitoring.collectors.registry import broker_sources
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.monitoring.damage import describe_storage_problems
+from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.lag.monitor import LagMonitor
+from odradek.broker.monitoring.lag.snapshot import LagSnapshot
+from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
+from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
+from odradek.broker.monitoring.metrics.sources import is_enabled
+from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.gc_tuning import GcGuard
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.web.console import lazy
+from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
+from odradek.broker.web.server import HttpGate, HttpServer
+from odradek.config.views import MetricsConfig
+
+CONSOLE_PEERS_MODULE = "odradek.broker.web.console.peers"
+
+
+class MonitoringServer:
+    """Serves the monitoring endpoints. It opens before the broker starts and closes at the end of shutdown.
+
+    Args:
+        components: The broker components to report on.
+        executors: Executors for rendering, compression, lazy imports and timestamp lookups.
+        scheduler: Runs the console's periodic traffic sampling.
+        metrics_config: Returns the current metrics config; called on every scrape.
+        gc_guard: Defers garbage collection during a scrape or console request.
+        gate: Provides TLS and logins; None if the broker uses no security feature.
+    """
+
+    def __init__(
+        self,
+        components: MonitoredComponents,
+        executors: Executors,
+        scheduler: Scheduler,
+        metrics_config: Callable[[], MetricsConfig],
+        gc_guard: GcGuard,
+        gate: HttpGate | None,
+    ) -> None:
+        self._components = components
+        self._scheduler = scheduler
+        self._gc_guard = gc_guard
+        self._is_console_enabled = components.config.is_console_enabled
+        run_in_executor = partial(executors.run_io, HTTP_EXECUTOR)
+        self._metrics_config = metrics_config
+        self._lag_monitor = LagMonitor(
+            components.partitions,
+            executors,
+            components.clock,
+            components.remote_timestamps,
+            components.peer_offsets,
+        )
+        components.read_lag = self._read_lag
+        sources = broker_sources(components, self._lag_monitor)
+        self._metrics = MetricsEndpoint(
+            sources, metrics_config, run_in_executor, components.clock.monotonic_ns, components.stats.scrapes
+        )
+        routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
+        self._console = lazy.LazyConsolePages(components, run_in_executor, gc_guard)
+        if self._is_console_enabled:
+            routes = {**self._console.routes(), **routes}
+        hint = lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT
+        self._server = HttpServer(routes, hint, gate, form_routes=lazy.FORM_PATHS)
+        self.port: int | None = None  # the bound port, set by open()
+
+    async def open(self) -> None:
+        """Start listening, unless odradek.http.listener is disabled.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
+        listener = self._components.config.http_listener
+        if listener is None:
+            return
+        self._components.loop_monitor.start(asyncio.get_running_loop().call_later)
+        host, port = listener
+        try:
+            self.port = await self._server.open(host, port)
+        except OSError as error:
+            # Use strerror because asyncio's message for a port in use repeats the address.
+            code = error.errno or 0
+            reason = os.strerror(code) if code > 0 else error.strerror or str(error)
+            raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
+        if self._is_console_enabled:
+            self._components.recent_logs.open()
+            self._components.stats.request_errors = self._components.request_errors
+            self._scheduler.schedule_periodic(
+                "status samples", SAMPLE_INTERVAL_MS, self._components.sampler.take_sample
+            )
+            self._scheduler.schedule_periodic("lag samples", LAG_SAMPLE_INTERVAL_MS, self._components.sample_lag)
+            self._scheduler.schedule_periodic(
+                "health samples",
+                HEALTH_SAMPLE_INTERVAL_MS,
+                self._console.check_health,
+                initial_delay_ms=SAMPLE_INTERVAL_MS,
+            )
+
+    async def close(self) -> None:
+        """Stop listening and cancel requests in progress."""
+        self._components.loop_monitor.stop()
+        self._components.recent_logs.close()
+        await self._server.close()
+        await self._components.console_tasks.close()
+        await self._metrics.close()
+
+    async def stop_lag_monitor(self) -> None:
+        """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
+        await self._lag_monitor.close()
+
+    async def read_for_peer(self, call: bytes, principal: str, host: str) -> bytes:
+        """Run a console reader for the user of another broker's console. See `console.peers.serve_read`."""
+        with self._gc_guard():
+            peers = await self._components.executors.run_io(HTTP_EXECUTOR, partial(import_module, CONSOLE_PEERS_MODULE))
+            reply: bytes = await peers.serve_read(self._components, call, principal, host)
+            return reply
+
+    def _is_secured(self) -> bool:
+        return self._components.security is not None and self._components.security.is_secured()
+
+    def _describe_readiness(self) -> str:
+        reason = self._components.not_ready_reason
+        return self._components.lifecycle.current_phase if reason and self._is_secured() else reason
+
+    def _describe_problems(self) -> list[str]:
+        problems = describe_storage_problems(self._components)
+        return ["See the console or the broker log."] if problems and self._is_secured() else problems
+
+    async def _scrape(self, accept: str, accept_encoding: str) -> ScrapeResult:
+        with self._gc_guard():
+            await self._read_lag()
+            return await self._metrics.scrape(accept, accept_encoding)
+
+    async def _read_lag(self) -> LagSnapshot:
+        coordinators = self._components.get_coordinators()
+        if coordinators is not None:
+            await self._lag_monitor.refresh(
+                coordinators.image,
+                coordinators.groups.shards,
+                include_oldest_timestamps=is_enabled(OLDEST_TIMESTAMP, self._metrics_config()),
+                coordinator=coordinators.groups,
+            )
+        return self._lag_monitor.latest

@@ -1,0 +1,106 @@
+"""Protects the console from other web sites, and decides who may read records and submit forms.
+
+See docs/design/adr/0031-console-actions.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
+from odradek.broker.web.server import HttpError, HttpRequest, is_loopback
+
+FORBIDDEN = "403 Forbidden"
+NO_DATA_ACCESS_REASON = (
+    "Record contents and actions are turned off. By default they need a login, or a direct connection to an HTTP "
+    "listener that is bound to a loopback address. The broker setting odradek.http.data.access changes this."
+)
+PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
+
+
+def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[str]) -> HttpRequest:
+    """Check an authenticated console request.
+
+    Args:
+        request: The request.
+        data_access: The value of odradek.http.data.access.
+        allowed_hosts: Host names besides localhost. ".example.org" matches all subdomains, and "*" every name.
+
+    Returns:
+        The request, with `user.has_data_access` decided.
+
+    Raises:
+        HttpError: The Host header is unknown, another site sent the request, or a form lacks data access (403).
+    """
+    host = _parse_host_name("//" + request.headers.get("Host", "localhost"))  # browsers always send it
+    if not _is_allowed_host(host, allowed_hosts):
+        raise HttpError(FORBIDDEN, "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts")
+    if _is_embedded_by_another_site(request):
+        raise HttpError(FORBIDDEN, "other sites may only link to the console")
+    has_data_access = data_access == "open" or (
+        data_access == "auto" and (request.user.principal != ANONYMOUS_PRINCIPAL or _is_local(request, host))
+    )
+    request = request._replace(user=replace(request.user, has_data_access=has_data_access))
+    if request.method == "POST":
+        if not _is_same_origin(request):
+            raise HttpError(FORBIDDEN, "the form was not submitted from a page of this console")
+        require_data_access(request)
+    return request
+
+
+def require_data_access(request: HttpRequest) -> None:
+    """Raise HttpError (403) unless the request's user may see record contents and use actions."""
+    if not request.user.has_data_access:
+        raise HttpError(FORBIDDEN, NO_DATA_ACCESS_REASON)
+
+
+def _parse_host_name(url: str) -> str:
+    try:
+        return (urlsplit(url).hostname or "").removesuffix(".")
+    except ValueError:
+        return ""
+
+
+def _is_localhost(host: str) -> bool:
+    return host == "localhost" or host.endswith(".localhost") or is_loopback(host)
+
+
+def _is_allowed_host(host: str, allowed_hosts: Collection[str]) -> bool:
+    """DNS rebinding needs a name that the attacker controls, so every IP address is safe."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return _is_localhost(host) or any(
+            name in ("*", host) or (name.startswith(".") and host.endswith(name))
+            for name in map(str.lower, filter(None, allowed_hosts))
+        )
+    return True
+
+
+def _is_local(request: HttpRequest, host: str) -> bool:
+    """Return whether only this machine can reach the listener, and nothing suggests a reverse proxy."""
+    origin = request.headers.get("Origin")
+    return (
+        request.is_loopback_listener
+        and _is_localhost(host)
+        and (origin is None or _is_localhost(_parse_host_name(origin)))
+        and not any(name in request.headers for name in PROXY_HEADERS)
+    )
+
+
+def _is_embedded_by_another_site(request: HttpRequest) -> bool:
+    """Such a site cannot read the response, but it could infer record contents from the duration of searches."""
+    headers = request.headers
+    return headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and headers.get("Sec-Fetch-Dest") != "document"
+
+
+def _is_same_origin(request: HttpRequest) -> bool:
+    """Check headers that no web page can forge. "same-site" is not enough: it includes other ports of localhost."""
+    headers = request.headers
+    if "Sec-Fetch-Site" in headers:
+        return headers["Sec-Fetch-Site"] == "same-origin"
+    # Browsers send Sec-Fetch-Site only to HTTPS and localhost.
+    return "Host" in headers and headers.get("Origin") == f"{'https' if request.is_tls else 'http'}://{headers['Host']}"

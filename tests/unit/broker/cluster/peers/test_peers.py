@@ -1,0 +1,145 @@
+"""The peer client against a real broker, and the startup checks of its credentials."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.cluster.peers import client as peers
+from odradek.broker.cluster.peers.client import PeerClient, PeerSecurity, PeerUnavailable
+from odradek.broker.cluster.peers.security import load_peer_security
+from odradek.broker.metadata.image import BrokerImage, EndpointImage, MetadataImage
+from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE, SCRAM_LOGIN_MODULE
+from odradek.broker.security.sasl_client import password_login
+from odradek.broker.security.sasl_config import SaslListeners
+from odradek.broker.security.scram import SCRAM_MECHANISMS
+from odradek.broker.security.tls_listeners import TlsListeners
+from odradek.config.builders import build_network_config
+from odradek.config.errors import InvalidConfig
+from odradek.config.loader import load_config
+from odradek.protocol.messages.alter_user_scram_credentials import (
+    AlterUserScramCredentialsRequest,
+    ScramCredentialUpsertion,
+)
+from odradek.protocol.messages.list_groups import ListGroupsRequest
+from odradek.testing import EmbeddedBroker
+from odradek.testing.certificates import CertificateAuthority
+from tests.support.sasl import sasl_properties
+from tests.support.tls import store_properties
+
+MECHANISM = "sasl.mechanism.inter.broker.protocol"
+PLAIN_JAAS = "listener.name.plaintext.plain.sasl.jaas.config"
+SCRAM = SCRAM_MECHANISMS["SCRAM-SHA-256"]
+
+
+def create_client(port: int, security: PeerSecurity) -> PeerClient:
+    broker = BrokerImage(2, 0, bytes(16), (EndpointImage("B", "127.0.0.1", port, 0),), (), None, False, False, ())
+    image = MetadataImage("cluster", brokers={2: broker})
+    return PeerClient(
+        node_id=1, listener_name="B", security=security, image=lambda: image, run_in_executor=asyncio.to_thread
+    )
+
+
+async def load_security(properties: Mapping[str, str]) -> PeerSecurity:
+    properties = {"listeners": "PLAINTEXT://127.0.0.1:9092", **properties}
+    resolver = load_config(None, {}, [f"{key}={value}" for key, value in properties.items()]).resolver
+    [listener] = build_network_config(resolver).listeners
+    tls = TlsListeners([listener] if listener.uses_tls else [], lambda: resolver, asyncio.to_thread)
+    await tls.load()
+    credential = SCRAM.derive_credential(SCRAM.salt_password("secret", b"salt", 4096), b"salt", 4096)
+    return await load_peer_security(
+        listener,
+        sasl=SaslListeners(resolver, [listener], get_scram_credentials=dict, run_in_executor=asyncio.to_thread),
+        tls=tls,
+        scram_credentials={("broker", SCRAM.code): credential},
+        run_in_executor=asyncio.to_thread,
+    )
+
+
+def scram_properties(password: str) -> dict[str, str]:
+    jaas = f'{SCRAM_LOGIN_MODULE} required username="broker" password="{password}";'
+    return {MECHANISM: SCRAM.name, "listener.name.plaintext.scram-sha-256.sasl.jaas.config": jaas}
+
+
+@pytest.mark.parametrize(
+    ("changes", "hint"),
+    [
+        ({MECHANISM: "GSSAPI"}, MECHANISM),
+        ({MECHANISM: "SCRAM-SHA-512"}, "sasl.enabled.mechanisms"),
+        ({MECHANISM: SCRAM.name}, "username and password"),
+        ({PLAIN_JAAS: f"{PLAIN_LOGIN_MODULE} required username=a password=hunter2 user_a=other;"}, "user_"),
+        (scram_properties("hunter2"), "password of user broker"),
+    ],
+)
+async def test_unusable_sasl_settings_are_rejected(changes: dict[str, str], hint: str) -> None:
+    with pytest.raises(InvalidConfig, match=hint) as failure:
+        await load_security(sasl_properties({"broker": "secret"}, f"PLAIN,{SCRAM.name}") | changes)
+    assert "hunter2" not in str(failure.value)
+
+
+async def test_certificate_must_be_trusted_and_match_the_advertised_host(tmp_path: Path) -> None:
+    properties = store_properties(tmp_path, CertificateAuthority()) | {
+        "listener.security.protocol.map": "PLAINTEXT:SSL,CONTROLLER:PLAINTEXT",
+        "ssl.client.auth": "required",
+    }
+    assert (await load_security(properties)).get_tls_context is not None
+    other_host = properties | {"advertised.listeners": "PLAINTEXT://other.example:9092"}
+    with pytest.raises(InvalidConfig, match="mismatch"):
+        await load_security(other_host)
+    await load_security(other_host | {"ssl.endpoint.identification.algorithm": ""})
+    CertificateAuthority("CN=Other").write_certificate(tmp_path / "truststore.pem")
+    with pytest.raises(InvalidConfig, match="truststore"):
+        await load_security(properties)
+
+
+async def test_rejected_login_is_logged_once(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "MIN_BACKOFF_S", 0)
+    properties = sasl_properties({"broker": "secret"})
+    with EmbeddedBroker(properties) as broker:
+        port = int(broker.bootstrap_servers.rpartition(":")[2])
+        client = create_client(port, await load_security(properties))
+        responses = await asyncio.gather(*(client.request(2, ListGroupsRequest(), 4, timeout_s=60) for _ in range(10)))
+        assert [response.error_code for response in responses] == [0] * 10
+        client.close()
+
+        client = create_client(port, PeerSecurity(login=password_login("PLAIN", "broker", "wrong")))
+        for _ in range(3):
+            with pytest.raises(PeerUnavailable):
+                await client.request(2, ListGroupsRequest(), 4, timeout_s=60)
+    assert caplog.text.count("inter-broker authentication failed") == 1
+
+
+async def test_scram_login_over_mutual_tls(tmp_path: Path) -> None:
+    properties = sasl_properties({"broker": "secret"}, f"PLAIN,{SCRAM.name}") | {
+        **store_properties(tmp_path, CertificateAuthority()),
+        "listener.security.protocol.map": "PLAINTEXT:SASL_SSL,CONTROLLER:PLAINTEXT",
+        "listener.name.plaintext.ssl.client.auth": "required",
+    }
+    upsertion = ScramCredentialUpsertion(
+        name="broker",
+        mechanism=SCRAM.code,
+        iterations=4096,
+        salt=b"salt",
+        salted_password=SCRAM.salt_password("secret", b"salt", 4096),
+    )
+    with EmbeddedBroker(properties) as broker:
+        port = int(broker.bootstrap_servers.rpartition(":")[2])
+        with closing(create_client(port, await load_security(properties))) as client:
+            await client.request(2, AlterUserScramCredentialsRequest(upsertions=[upsertion]), 0, timeout_s=60)
+        with closing(create_client(port, await load_security(properties | scram_properties("secret")))) as client:
+            assert (await client.request(2, ListGroupsRequest(), 4, timeout_s=60)).error_code == 0
+
+
+async def test_requests_to_a_hung_broker_are_bounded_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "MAX_PENDING_REQUESTS", 5)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        client = create_client(server.getsockname()[1], PeerSecurity())
+        requests = [client.request(2, ListGroupsRequest(), 4, timeout_s=0.2) for _ in range(7)]
+        failures = await asyncio.gather(*requests, return_exceptions=True)
+    assert all(isinstance(failure, PeerUnavailable) for failure in failures)
+    assert ["too many" in str(failure) for failure in failures] == [False] * 5 + [True] * 2

@@ -1,0 +1,224 @@
+"""The record scanner returns every matching record exactly once and in order, whatever the shape of the log."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from odradek.broker.api.fetch.list_offsets import EARLIEST
+from odradek.broker.web.console.client import QuotaExceeded
+from odradek.broker.web.console.records import pages, scan
+from odradek.broker.web.console.records.query import RecordFilter, RecordQuery
+from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.fetch import PartitionData
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.bombs import build_bomb
+
+
+class FakeTopic:
+    """Serves lists of batches as the broker does: whole batches, at least one, and no more than a segment holds."""
+
+    def __init__(self, *logs: list[bytes], segment_batches: int = 1000) -> None:
+        self.logs = [batches.parse(b"".join(log)) for log in logs]
+        self.encoded = logs
+        self.ends = [log[-1].next_offset for log in self.logs]
+        self.segment_batches = segment_batches
+        self.log_start = self.local_start = self.download_fetches = self.fetch_count = 0
+        self.errors: dict[int, ErrorCode] = {}
+
+    async def fetch(self, partition: int, offset: int, max_bytes: int) -> PartitionData:
+        self.fetch_count += 1
+        error = ErrorCode.OFFSET_OUT_OF_RANGE if offset < self.log_start else self.errors.get(partition, 0)
+        data = b""
+        for index, batch in enumerate(self.logs[partition]):
+            encoded = self.encoded[partition][index]
+            if data and (len(data) + len(encoded) > max_bytes or index % self.segment_batches == 0):
+                break
+            data += encoded if batch.last_offset >= offset else b""
+        if offset < self.local_start and self.fetch_count <= self.download_fetches:
+            data = b""
+        end = self.ends[partition]
+        return PartitionData(error_code=error, high_watermark=end, last_stable_offset=end, records=data)
+
+    async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
+        pass
+
+    async def get_offset(self, partition: int, timestamp: int) -> int:
+        return self.log_start if timestamp == EARLIEST else self.local_start
+
+    async def read_pages(self, **parameters: str) -> list[list[RecordRow]]:
+        query, result = RecordQuery(**parameters), []
+        ranges = {partition: OffsetRange(0, end, 10) for partition, end in enumerate(self.ends)}
+        self.state = ScanState(query.is_newest_first, ranges)
+        while self.state.count_remaining_offsets(includes_failed=False):
+            self.state = self.state.resume()
+            client: Any = self
+            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": asyncio.Lock()}
+            await RecordScanner(self.state, client, RecordFilter(query), **options).run()
+            if self.state.is_page_complete:
+                result.append(list(self.state.list_rows()))
+        return result
+
+    async def read(self, **parameters: str) -> list[RecordRow]:
+        return [row for page in await self.read_pages(**parameters) for row in page]
+
+
+async def run_inline(call: Callable[[], Any]) -> Any:
+    return call()
+
+
+@pytest.fixture(autouse=True)
+def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan, "EMPTY_FETCH_BACKOFF_S", 0)
+
+
+def single(offset: int, **options: Any) -> bytes:
+    return batches.build([Record(b"v", b"k")], base_offset=offset, **options)
+
+
+def random_log(rng: random.Random, is_time_ordered: bool) -> list[bytes]:
+    """Return batches of all codecs and of many sizes, with gaps between them."""
+    log, offset, time = [], 0, 0
+    for _ in range(rng.randint(1, 12)):
+        offset += rng.choice([0, 0, 0, 7, 10**9])
+        records = []
+        for _ in range(rng.choice([1, 3, 20, 70])):
+            time = time + rng.randint(0, 9) if is_time_ordered else rng.randint(0, 1000)
+            records.append(Record(rng.randbytes(rng.choice([0, 900])), rng.choice([b"a", b"ab", None]), (), time))
+        log.append(batches.build(records, base_offset=offset, codec=rng.randrange(5)))
+        offset += len(records)
+    return log
+
+
+@pytest.mark.parametrize("start", ["", "oldest"])
+@pytest.mark.parametrize("seed", range(16))
+async def test_pages_hold_each_match_once_in_order(seed: int, start: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, is_time_ordered, key = random.Random(seed), bool(seed & 1), "a" if seed & 2 else ""
+    if seed & 4:
+        monkeypatch.setattr(scan, "REQUEST_BYTES", 0)
+    topic = FakeTopic(*(random_log(rng, is_time_ordered) for _ in range(3)), segment_batches=rng.choice([2, 100]))
+    found = await topic.read_pages(start=start, key=key)
+    assert all(len(page) == PAGE_SIZE for page in found[:-1])
+    rows = [row for page in found for row in page][:: 1 if start else -1]
+    for partition, log in enumerate(topic.encoded):
+        expected = [each.offset for each in batches.parse_records(b"".join(log)) if not key or each.key == b"a"]
+        assert [row.offset for row in rows if row.partition == partition] == expected
+    if is_time_ordered:
+        assert [row.timestamp for row in rows] == sorted(row.timestamp or 0 for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "offsets"),
+    [
+        ({"key": "user-4"}, [0]),
+        ({"key": "user-4", "key_match": "contains"}, [0, 1]),
+        ({"key": r"\xff\x00"}, [2]),
+        ({"text": "user-42"}, [1, 2, 3]),
+        ({"header": "trace"}, [0, 3]),
+        ({"header": "trace=42"}, [3]),
+        ({"header": "=abc"}, [0, 1]),
+        ({"key": "user-42", "text": "missing"}, []),
+    ],
+)
+async def test_filters(parameters: dict[str, str], offsets: list[int]) -> None:
+    records = [
+        Record(b"", b"user-4", [(b"trace", b"abc")]),
+        Record(None, b"user-42", [(b"trace-id", b"abc"), (b"\xff", None)]),
+        Record(b"for user-42", b"\xff\0"),
+        Record(b"", None, [(b"trace", b"user-42")]),
+    ]
+    rows = await FakeTopic([batches.build(records)]).read(start="oldest", **parameters)
+    assert [row.offset for row in rows] == offsets
+
+
+@pytest.mark.parametrize("start", ["", "oldest"])
+async def test_compacted_batches_keep_their_offsets(start: str) -> None:
+    section = b"".join(batches.encode_record(Record(), delta, 0) for delta in (2, 5))
+    log = [
+        batches.build([], section=section, count=2, last_offset_delta=9),
+        batches.build([], base_offset=10, last_offset_delta=9),
+    ]
+    assert sorted(row.offset for row in await FakeTopic(log).read(start=start)) == [2, 5]
+
+
+async def test_text_is_found_across_the_chunks_of_a_batch() -> None:
+    log = [batches.from_values(bytes(scan.FIND_CHUNK_BYTES - n) + b"needle", base_offset=n) for n in range(20)]
+    assert len(await FakeTopic(log).read(text="needle")) == 20
+
+
+@pytest.mark.parametrize("start", ["", "oldest"])
+@pytest.mark.parametrize(
+    "damaged",
+    [
+        single(1, crc=1),
+        single(1, count=2),
+        single(1, codec=batches.GZIP, section=b"not gzip"),
+        single(1, codec=batches.ZSTD, section=batches.compress(batches.ZSTD, bytes(16 << 20))),
+    ],
+    ids=["crc", "count", "codec", "bomb"],
+)
+async def test_unreadable_batch_is_reported_and_skipped(damaged: bytes, start: str) -> None:
+    rows = await FakeTopic([single(0), damaged, single(2)]).read(start=start, key="k")
+    assert sorted((row.offset, bool(row.error)) for row in rows) == [(0, False), (1, True), (2, False)]
+
+
+async def test_slow_batch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan, "BATCH_TIME_S", 0)
+    monkeypatch.setattr(scan, "MAX_SLICE_S", 0)
+    (row,) = await FakeTopic([build_bomb("records", batches.ZSTD, 1000)]).read()
+    assert row.error
+
+
+async def test_millions_of_headers_are_not_decoded() -> None:
+    rows = await FakeTopic([build_bomb("headers", batches.ZSTD, 14 << 20)]).read(text="last")
+    assert [row.offset for row in rows] == [2, 0]
+
+
+async def test_download_is_awaited_and_a_lost_tail_is_reported() -> None:
+    topic = FakeTopic([single(0), single(1)])
+    topic.ends, topic.local_start, topic.download_fetches = [5], 1, 10
+    assert [(row.offset, bool(row.error)) for row in await topic.read(start="oldest")] == [
+        (0, False),
+        (1, False),
+        (2, True),
+    ]
+
+
+async def test_scan_follows_retention_and_reports_a_failed_partition() -> None:
+    topic = FakeTopic(*[[single(0), single(1), single(2)]] * 2)
+    topic.log_start, topic.errors = 1, {1: ErrorCode.KAFKA_STORAGE_ERROR}
+    assert [(row.partition, row.offset) for row in await topic.read()] == [(0, 2), (0, 1)]
+    assert topic.state.errors == {1: "KAFKA_STORAGE_ERROR"}
+
+
+def test_cursors_are_private_and_bounded() -> None:
+    cache, state = pages.CursorCache(), ScanState(True, dict.fromkeys(range(5000), OffsetRange(0, 1, 1)))
+    cursor = cache.add("alice", state)
+    assert (cache.get("alice", cursor), cache.get("bob", cursor)) == (state, None)
+    for _ in range(pages.MAX_CURSOR_WEIGHT // 5000):
+        cache.add("bob", state)
+    assert cache.get("alice", cursor) is None
+
+
+async def test_throttled_scan_keeps_its_progress() -> None:
+    topic = FakeTopic([single(offset) for offset in range(3)], segment_batches=1)
+    fetch = topic.fetch
+    topic.fetch = mock.AsyncMock(side_effect=[await fetch(0, 0, 1), QuotaExceeded("429", ""), QuotaExceeded("429", "")])
+    with pytest.raises(QuotaExceeded):
+        await topic.read(start="oldest")
+    assert ([row.offset for row in topic.state.list_rows()], topic.state.errors) == ([0], {})
+    assert topic.fetch.call_count == 3
+
+
+async def test_oversized_headers_are_not_searched() -> None:
+    large = b"\xff" * (2 << 20)
+    records = [Record(large, headers=[(b"name", None)]), Record(headers=[(b"name" + large, None)])]
+    topic = FakeTopic([batches.build([record], base_offset=offset) for offset, record in enumerate(records)])
+    assert [row.offset for row in await topic.read(text="name")] == [0]

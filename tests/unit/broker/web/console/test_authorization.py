@@ -1,0 +1,167 @@
+"""The console shows a user only what the user's ACLs allow."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.security.acl import (
+    CLUSTER_DESCRIBE,
+    CLUSTER_RESOURCE_NAME,
+    GROUP_DESCRIBE,
+    TOPIC_DESCRIBE,
+    TOPIC_READ,
+    TRANSACTIONAL_ID_DESCRIBE,
+    Acl,
+)
+from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
+from odradek.config.views import LogConfig
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.errors import StorageFailure
+from odradek.storage.types import TopicPartition
+from tests.support.console import StatusHarness, fake_move
+from tests.support.monitored_security import CERTIFICATE_EXPIRY_MS, FakeSecurity, create_acl
+from tests.support.partition_host import NOW_MS, topic_id_for
+
+OWN_RESOURCES = (create_acl(TOPIC_READ, "own*"), create_acl(GROUP_DESCRIBE, "own"))
+CLUSTER = create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME)
+WILDCARDS = tuple(create_acl(each, "*") for each in (TOPIC_DESCRIBE, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE))
+TARGETS = (
+    *("/", "/topics", "/topics?q=secret", "/topics/own", "/topics/secret"),
+    *("/groups", "/groups?q=secret", "/groups/own", "/groups/secret"),
+)
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> Iterator[StatusHarness]:
+    harness = StatusHarness(tmp_path / "a", tmp_path / "b")
+    harness.host.create("own")
+    add_group(harness, "own", "own")
+    harness.context.recent_logs.open()
+    yield harness
+    harness.context.recent_logs.close()
+
+
+@pytest.fixture
+def security(harness: StatusHarness) -> FakeSecurity:
+    harness.context.security = security = FakeSecurity(harness.host.clock.monotonic_ns)
+    return security
+
+
+def add_group(harness: StatusHarness, group_id: str, *topics: str) -> None:
+    group = ConsumerGroup(group_id)
+    assigned: Any = {topic_id_for(topic): {0: 1} for topic in topics}
+    group.members["m"] = ConsumerGroupMember("m", client_id=f"{group_id}-client", assigned=assigned)
+    harness.groups.add(group, {topic: {0: 0} for topic in topics})
+
+
+def add_secret_resources(harness: StatusHarness, security: FakeSecurity) -> None:
+    """Add a topic and a group, and mention them wherever the page can show a name."""
+    partition = harness.host.create("secret", config=LogConfig(delivery_mode="scheduled", delivery_max_delay_ms=-1))
+    partition.append(build_batch([(None, b"x")], timestamp=NOW_MS + 5_000))
+    add_group(harness, "secret", "own", "secret")
+    add_group(harness, "own", "own", "secret")
+    harness.moves.append(fake_move(harness.host, tp=TopicPartition("secret", 0), last_error="stuck"))
+    harness.cleaner.failure_tracker.mark_uncleanable(partition.log, "bad batch")
+    logging.getLogger("odradek.broker.x").warning("slow partition=secret-0")
+    security.audit.record_decision(False, "User:eve", "10.0.0.2", TOPIC_READ, "secret", 1)
+    security.audit.record_failed_login(listener="L", mechanism="PLAIN", host="h", reason="wrong", user="secret\ud800")
+
+
+async def get(harness: StatusHarness, user: HttpUser, target: str, accept: str = "text/html") -> str:
+    path, _, query = target.partition("?")
+    try:
+        return (await harness.pages.handle(HttpRequest(path, query, accept, user=user))).body.decode()
+    except HttpError as error:
+        return f"{error.status} {error}"
+
+
+async def get_all(harness: StatusHarness, user: HttpUser) -> dict[tuple[str, str], str]:
+    requests = itertools.product(TARGETS, ("text/html", "application/json"))
+    return {request: await get(harness, user, *request) for request in requests}
+
+
+@pytest.mark.parametrize(
+    "acls",
+    [
+        OWN_RESOURCES,
+        (*OWN_RESOURCES, CLUSTER),
+        (CLUSTER, *WILDCARDS, *(create_acl(each, "sec*", is_denied=True) for each in (TOPIC_DESCRIBE, GROUP_DESCRIBE))),
+    ],
+    ids=["own resources", "cluster", "denied"],
+)
+async def test_hidden_resources_change_no_page(
+    harness: StatusHarness, security: FakeSecurity, acls: tuple[Acl, ...]
+) -> None:
+    user = security.create_user(*acls)
+    before = await get_all(harness, user)
+    assert "own-client" in before["/groups/own", "text/html"]
+    assert "/topics/own" in before["/", "text/html"]
+    add_secret_resources(harness, security)
+    assert await get_all(harness, user) == before
+
+
+@pytest.mark.parametrize("principal", ["User:ann", "User:admin"])
+async def test_user_who_may_describe_everything_sees_everything(
+    harness: StatusHarness, security: FakeSecurity, principal: str
+) -> None:
+    add_secret_resources(harness, security)
+    user = security.create_user(CLUSTER, *WILDCARDS, principal=principal)
+    page = await get(harness, user, "/")
+    for text in ("/topics/secret", "/groups/secret", "slow partition", "bad batch", "User:eve", "wrong", "CN=broker"):
+        assert text in page
+    assert f"Logged in as {principal}" in page
+    (denial,) = json.loads(await get(harness, user, "/status.json"))["security"]["denials"]
+    assert (denial["resource_name"], denial["time_ms"]) == ("secret", NOW_MS)
+
+
+async def test_broker_details_need_describe_on_the_cluster(
+    harness: StatusHarness, security: FakeSecurity, tmp_path: Path
+) -> None:
+    harness.host.logs.dirs[1].fail(StorageFailure("cannot write secret-0", str(tmp_path / "b")))
+    for acls, is_shown in ((WILDCARDS, False), ((*OWN_RESOURCES, CLUSTER), True)):
+        pages = await get_all(harness, security.create_user(*acls))
+        for detail in (str(tmp_path), "127.0.0.1:9092", "CN=broker", "Requests"):
+            assert (detail in "".join(pages.values())) == is_shown, detail
+        assert "secret-0" not in "".join(pages.values())
+
+
+@pytest.mark.parametrize(("remaining_days", "level"), [(15, "ok"), (13, "warning"), (0, "error")])
+async def test_expiring_certificate_is_a_health_issue(
+    harness: StatusHarness, security: FakeSecurity, remaining_days: int, level: str
+) -> None:
+    harness.host.clock.wall_ms = CERTIFICATE_EXPIRY_MS - remaining_days * 86_400_000
+    status = json.loads(await get(harness, security.create_user(CLUSTER), "/status.json"))
+    assert status["broker"]["health"]["level"] == level
+
+
+async def test_only_requests_that_name_a_resource_are_audited(harness: StatusHarness, security: FakeSecurity) -> None:
+    user = security.create_user()
+    for target in ("/", "/topics", "/groups", "/topics/own", "/groups/missing"):
+        await get(harness, user, target)
+    assert [denial.resource_name for denial in security.audit.recent_denials] == ["own", "missing"]
+
+
+@pytest.mark.parametrize("allows_by_default", [False, True])
+def test_access_to_all_resources_agrees_with_single_decisions(allows_by_default: bool) -> None:
+    security = FakeSecurity(lambda: 0, allows_by_default=allows_by_default)
+    candidates = [
+        create_acl(permission, name, is_denied=is_denied, principal=principal)
+        for permission in (TOPIC_DESCRIBE, TOPIC_READ)
+        for name in ("*", "a", "b*")
+        for is_denied in (False, True)
+        for principal in ("User:ann", "User:bob")
+    ]
+    for acls in [(), *itertools.combinations_with_replacement(candidates, 2)]:
+        user = security.create_user(*acls)
+        assert user.authorizer is not None
+        is_allowed = all(user.is_authorized(TOPIC_DESCRIBE, name) for name in ("a", "bb", "c"))
+        assert user.authorizer.authorize_all_resources(user.principal, user.host, TOPIC_DESCRIBE) == is_allowed, acls

@@ -1,0 +1,93 @@
+"""Readers that run on another broker, and the pages that combine their results."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from odradek import __version__
+from odradek.broker.api.forwarding import ForwardingError
+from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.web.console import pages
+from odradek.broker.web.console.client import ConsoleClient
+from odradek.broker.web.console.model import TopicRow
+from odradek.broker.web.console.peers import READERS, decode_reply, serve_read
+from odradek.broker.web.console.resources import merge_topics
+from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
+from odradek.protocol.records.builder import build_batch
+from tests.support.console import StatusHarness
+from tests.support.partition_host import NOW_MS
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> StatusHarness:
+    harness = StatusHarness(tmp_path / "data")
+    harness.host.create("t", partitions=2).append(build_batch([(None, b"x")] * 10, timestamp=NOW_MS))
+    harness.groups.add(ConsumerGroup("g"), {"t": {0: 4}})
+    return harness
+
+
+async def call(harness: StatusHarness, name: str, *args: Any, version: str = __version__) -> Any:
+    reply = await serve_read(harness.context, json.dumps([version, name, *args]).encode(), "User:a", "127.0.0.1")
+    return decode_reply(READERS.get(name, READERS["read_group"]), reply)
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [
+        ("read_group", ["g"]),
+        ("read_group", ["unknown"]),
+        ("read_groups", [None]),
+        ("read_hosted_topics", []),
+        ("read_inventory", []),
+        ("read_record_timestamps", [["t", "t"], [0, 1], [4, 0]]),
+        ("read_retention", ["t", 0, 3, 1]),
+        ("read_topic", ["t"]),
+    ],
+)
+async def test_result_equals_that_of_a_local_call(harness: StatusHarness, name: str, args: list[Any]) -> None:
+    assert repr(await call(harness, name, *args)) == repr(await READERS[name](harness.context, HttpUser(), *args))
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [("open", []), ("read_group", []), ("read_group", [1]), ("read_record_timestamps", [["t"], [[]], [0]])],
+)
+async def test_malformed_call_is_rejected(harness: StatusHarness, name: str, args: list[Any]) -> None:
+    with pytest.raises(HttpError, match="malformed"):
+        await call(harness, name, *args)
+
+
+async def test_errors_reach_the_caller(harness: StatusHarness) -> None:
+    with pytest.raises(HttpError, match="versions"):
+        await call(harness, "read_group", "g", version="0")
+    harness.groups.error = CoordinatorLoadInProgress("loading")
+    with pytest.raises(HttpError, match="loading"):
+        await call(harness, "read_group", "g")
+
+
+def test_merged_topic_counts_the_unreported_partitions() -> None:
+    row = TopicRow("t", 3, 0, 1, 100, 10, None, None, None, elsewhere_count=2)
+    peer_rows = [row._replace(bytes_in=5.0), row._replace(name="not yet known here")]
+    assert merge_topics([row], peer_rows) == [TopicRow("t", 3, 0, 2, 200, 20, None, 5.0, None, elsewhere_count=1)]
+
+
+@pytest.mark.parametrize("path", ["/topics", "/groups", "/topics/t"])
+async def test_page_names_an_unreachable_broker(
+    harness: StatusHarness, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    async def send(frame: bytes, **_: Any) -> bytes:
+        raise ForwardingError("unreachable")
+
+    monkeypatch.setattr(pages, "gather_issues", AsyncMock())
+    harness.context.cluster = MagicMock(find_problems=list)
+    harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
+    image = SimpleNamespace(unfenced_brokers=lambda: [SimpleNamespace(broker_id=node_id) for node_id in (1, 7)])
+    monkeypatch.setattr(ConsoleClient, "image", image)
+    assert b"No report from broker 7" in (await harness.pages.handle(HttpRequest(path, "", ""))).body

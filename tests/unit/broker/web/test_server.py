@@ -1,0 +1,436 @@
+"""The HTTP server: metrics, health and readiness routes, invalid requests and resource limits."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import gzip
+import logging
+import select
+import socket
+import struct
+import tracemalloc
+from collections.abc import AsyncIterator
+from unittest import mock
+
+import pytest
+from prometheus_client import CollectorRegistry, Gauge
+
+from odradek.broker.monitoring.metrics.endpoint import accepts_gzip, gzip_compress
+from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
+from odradek.broker.web import server
+from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
+from odradek.broker.web.server import (
+    MAX_CONNECTIONS,
+    MAX_HEADER_BYTES,
+    MAX_TARGET_LENGTH,
+    HttpRequest,
+    HttpResponse,
+    HttpServer,
+    text_response,
+)
+
+LARGE_BODY = bytes(16 * 1024 * 1024)
+"""Larger than the kernel's socket buffers."""
+TIMEOUT_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the server's timeouts so that they cannot cause disconnects on a slow machine."""
+    for timeout in ("HEADER_TIMEOUT_S", "SEND_TIMEOUT_S"):
+        monkeypatch.setattr(server, timeout, 2 * TIMEOUT_S)
+
+
+def connect_stalled_client(port: int) -> socket.socket:
+    """Connect a client that never reads."""
+    connection = socket.socket()
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    connection.connect(("127.0.0.1", port))
+    return connection
+
+
+async def wait_for_reset(connection: socket.socket) -> None:
+    """Wait until the server resets a connection."""
+    poller = select.epoll()
+    poller.register(connection, select.EPOLLHUP)
+    assert await asyncio.to_thread(poller.poll, TIMEOUT_S)
+    poller.close()
+
+
+class HttpHarness:
+    def __init__(self) -> None:
+        registry = CollectorRegistry()
+        Gauge("some_gauge", "A number", registry=registry).set(7)
+        self.not_ready_reason = ""
+        routes = {
+            **metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
+            "/": self.echo,
+            "/under/": self.echo,
+            "/form": self.echo_body,
+            "/broken": self.fail,
+            "/held": self.respond_when_allowed,
+            "/large": self.respond_large,
+        }
+        self.server = HttpServer(routes, NOT_FOUND_HINT, form_routes=("/form", "/held"))
+        self.registry = registry
+        self.port = 0
+        self.may_respond = asyncio.Event()
+        self.received_paths: asyncio.Queue[str] = asyncio.Queue()
+
+    async def scrape(self, accept: str, accept_encoding: str) -> tuple[str, bytes, bool]:
+        exposition_format = negotiate_format(accept)
+        is_gzip = accepts_gzip(accept_encoding)
+        body = exposition_format.encode(self.registry)
+        return exposition_format.content_type, gzip_compress([body]) if is_gzip else body, is_gzip
+
+    async def echo(self, request: HttpRequest) -> HttpResponse:
+        return text_response(f"{request.path} {request.query}")
+
+    async def echo_body(self, request: HttpRequest) -> HttpResponse:
+        return text_response(request.body.decode())
+
+    async def fail(self, request: HttpRequest) -> HttpResponse:
+        raise ValueError("internal detail")
+
+    async def respond_when_allowed(self, request: HttpRequest) -> HttpResponse:
+        self.received_paths.put_nowait(request.path)
+        await self.may_respond.wait()
+        return text_response("x" * len(LARGE_BODY) if request.query == "large" else "released")
+
+    async def respond_large(self, request: HttpRequest) -> HttpResponse:
+        self.received_paths.put_nowait(request.path)
+        return HttpResponse("200 OK", "application/octet-stream", LARGE_BODY)
+
+    async def send(self, request: bytes) -> tuple[bytes, dict[bytes, bytes], bytes]:
+        """Send raw bytes and return the status line, headers and body."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        writer.write(request)
+        response = await asyncio.wait_for(reader.read(), 5)
+        writer.close()
+        head, _, body = response.partition(b"\r\n\r\n")
+        status, *lines = head.split(b"\r\n")
+        headers = dict(line.split(b": ", 1) for line in lines)
+        return status, headers, body
+
+    async def get(self, path: str, *headers: str) -> tuple[bytes, dict[bytes, bytes], bytes]:
+        return await self.send("\r\n".join((f"GET {path} HTTP/1.1", "Host: x", *headers, "", "")).encode())
+
+
+@pytest.fixture
+async def harness() -> AsyncIterator[HttpHarness]:
+    harness = HttpHarness()
+    harness.port = await harness.server.open("127.0.0.1", 0)
+    yield harness
+    await harness.server.close()
+
+
+async def test_metrics_are_served_as_text(harness: HttpHarness) -> None:
+    status, headers, body = await harness.get("/metrics")
+    assert status == b"HTTP/1.1 200 OK"
+    assert headers[b"Content-Type"].startswith(b"text/plain; version=")
+    assert int(headers[b"Content-Length"]) == len(body)
+    assert b"\nsome_gauge 7.0\n" in body
+
+
+@pytest.mark.parametrize("accepted", ["gzip", "deflate, GZIP;q=1.0, *;q=0.5"])
+async def test_response_is_gzipped_when_accepted(harness: HttpHarness, accepted: str) -> None:
+    _, headers, body = await harness.get("/metrics", f"Accept-Encoding: {accepted}")
+    assert (headers[b"Content-Encoding"], headers[b"Vary"]) == (b"gzip", b"Accept-Encoding")
+    assert int(headers[b"Content-Length"]) == len(body)
+    assert b"\nsome_gauge 7.0\n" in gzip.decompress(body)
+
+
+@pytest.mark.parametrize("accepted", ["identity", "gzip;q=0", "gzip; q=0.0, br", ""])
+async def test_response_is_uncompressed_when_gzip_not_accepted(harness: HttpHarness, accepted: str) -> None:
+    _, headers, body = await harness.get("/metrics", f"Accept-Encoding: {accepted}")
+    assert b"Content-Encoding" not in headers and b"\nsome_gauge 7.0\n" in body
+
+
+async def test_openmetrics_is_served_when_requested(harness: HttpHarness) -> None:
+    _, headers, body = await harness.get("/metrics?x=1", "accept: application/openmetrics-text; version=1.0.0")
+    assert headers[b"Content-Type"].startswith(b"application/openmetrics-text")
+    assert body.endswith(b"# EOF\n")
+
+
+@pytest.mark.parametrize("version", ["banana", "1.x.0", "", "\u00b2"])
+async def test_invalid_format_version_is_tolerated(harness: HttpHarness, version: str) -> None:
+    status, _, body = await harness.get("/metrics", f"Accept: application/openmetrics-text; version={version}")
+    assert status == b"HTTP/1.1 200 OK"
+    assert b"\nsome_gauge 7.0\n" in body
+
+
+async def test_healthz_succeeds_while_readyz_reports_reason(harness: HttpHarness) -> None:
+    harness.not_ready_reason = "log recovery"
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+    status, _, body = await harness.get("/readyz")
+    assert (status, body) == (b"HTTP/1.1 503 Service Unavailable", b"not ready: log recovery\n")
+    harness.not_ready_reason = ""
+    status, _, body = await harness.get("/readyz")
+    assert (status, body) == (b"HTTP/1.1 200 OK", b"ready\n")
+
+
+async def test_head_returns_length_without_body(harness: HttpHarness) -> None:
+    status, headers, body = await harness.send(b"HEAD /metrics HTTP/1.1\r\n\r\n")
+    assert status == b"HTTP/1.1 200 OK"
+    assert int(headers[b"Content-Length"]) > 0
+    assert body == b""
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [
+        (b"GET /elsewhere HTTP/1.1", b"404"),
+        (b"GET  HTTP/1.1", b"400"),
+        (b"GET * HTTP/1.1", b"404"),
+        (b"GET http://x/elsewhere HTTP/1.1", b"404"),
+        (b"GET ftp://x/metrics HTTP/1.1", b"404"),
+        (b"POST /metrics HTTP/1.1", b"405"),
+        (b"nonsense", b"400"),
+        (b"GET /?" + b"x" * MAX_TARGET_LENGTH + b" HTTP/1.1", b"414"),
+    ],
+)
+async def test_invalid_requests_are_rejected(harness: HttpHarness, request_line: bytes, status: bytes) -> None:
+    line, _, _ = await harness.send(request_line + b"\r\n\r\n")
+    assert line.split()[1] == status
+
+
+async def test_prefix_route_receives_undecoded_path(harness: HttpHarness) -> None:
+    assert (await harness.get("/under/a%2Fb/c?q=%41"))[2] == b"/under/a%2Fb/c q=%41\n"
+    assert (await harness.get("/?q"))[2] == b"/ q\n"
+    assert (await harness.get("/under"))[0] == b"HTTP/1.1 404 Not Found"
+
+
+async def test_responses_have_security_headers(harness: HttpHarness) -> None:
+    for path in ("/metrics", "/healthz", "/elsewhere"):
+        _, headers, _ = await harness.get(path)
+        assert headers[b"Cache-Control"] == b"no-store"
+        assert headers[b"X-Content-Type-Options"] == b"nosniff"
+        assert headers[b"Referrer-Policy"] == b"same-origin"
+        assert headers[b"Content-Security-Policy"] == b"default-src 'none'; frame-ancestors 'none'"
+        assert headers[b"Connection"] == b"close"
+
+
+async def test_handler_exception_returns_500_and_is_logged(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    status, _, body = await harness.get("/broken")
+    assert status == b"HTTP/1.1 500 Internal Server Error"
+    assert b"internal detail" not in body
+    assert "http request failed method=GET target='/broken'" in caplog.text
+
+
+@pytest.mark.parametrize("target", ["http://x/healthz", "HTTP://x:1/healthz?a=http://b/"])
+async def test_absolute_form_target_is_accepted(harness: HttpHarness, target: str) -> None:
+    assert (await harness.get(target))[2] == b"ok\n"
+
+
+async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> None:
+    _, headers, _ = await harness.send(b"POST /metrics HTTP/1.1\r\n\r\n")
+    assert headers[b"Allow"] == b"GET, HEAD"
+    assert b"Allow" not in (await harness.get("/metrics"))[1]
+
+
+@pytest.mark.parametrize(
+    ("rest", "status", "body"),
+    [
+        (b"Content-Length: 4\r\n\r\na=bc", b"200", b"a=bc\n"),
+        (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n", b"200", b"a\n"),
+        (b"Content-Length: 5\r\n\r\na=bcd", b"413", b"the form exceeds 4 bytes\n"),
+        (b"Content-Length: 999999999\r\n\r\n", b"400", b""),
+    ],
+)
+async def test_form_body_is_limited(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, rest: bytes, status: bytes, body: bytes
+) -> None:
+    monkeypatch.setattr(server, "MAX_BODY_BYTES", 4)
+    line, _, received = await harness.send(b"POST /form HTTP/1.1\r\nHost: x\r\n" + rest)
+    assert (line.split()[1], received) == (status, body)
+
+
+async def test_slow_form_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    await harness.get("/healthz")  # imports Tornado
+    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 0.05)
+    assert await harness.send(b"POST /held HTTP/1.1\r\nContent-Length: 2\r\n\r\na") == (b"", {}, b"")
+    assert harness.received_paths.empty()
+
+
+async def test_close_cancels_running_form_without_logging(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    request = asyncio.ensure_future(harness.send(b"POST /held HTTP/1.1\r\n\r\n"))
+    await harness.received_paths.get()
+    await harness.server.close()
+    assert await request == (b"", {}, b"")
+    assert not caplog.records
+
+
+async def test_oversized_headers_return_431(harness: HttpHarness) -> None:
+    status, _, _ = await harness.send(b"GET / HTTP/1.1\r\nX: " + b"x" * (2 * MAX_HEADER_BYTES))
+    assert status == b"HTTP/1.1 431 Request Header Fields Too Large"
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+
+
+async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) -> None:
+    idle_clients = [await asyncio.open_connection("127.0.0.1", harness.port) for _ in range(MAX_CONNECTIONS)]
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+    assert await asyncio.wait_for(idle_clients[0][0].read(), TIMEOUT_S) == b""
+    idle_clients[1][1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    assert b"ok" in await asyncio.wait_for(idle_clients[1][0].read(), TIMEOUT_S)
+    for _, writer in idle_clients:
+        writer.close()
+
+
+async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: HttpHarness) -> None:
+    harness.may_respond.clear()
+    requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_CONNECTIONS)]
+    for _ in requests:
+        await harness.received_paths.get()
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
+    writer.close()
+    harness.may_respond.set()
+    assert {status for status, _, _ in await asyncio.gather(*requests)} == {b"HTTP/1.1 200 OK"}
+
+
+async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.05)
+    with connect_stalled_client(harness.port) as connection:
+        connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await wait_for_reset(connection)
+
+
+async def test_stalled_client_is_dropped_at_unsent_bytes_limit(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "MAX_UNSENT_BYTES", len(LARGE_BODY))
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
+    with connect_stalled_client(harness.port) as first, connect_stalled_client(harness.port) as second:
+        first.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await harness.received_paths.get()
+        second.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        await wait_for_reset(first)
+        assert not second.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    assert b"ok" in await asyncio.wait_for(reader.read(), TIMEOUT_S)
+    writer.close()
+
+
+async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) -> None:
+    _, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    writer.write(b"GET /met")
+    writer.close()
+    await writer.wait_closed()
+    assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
+
+
+@pytest.mark.parametrize("ending", ["closed before", "closed during", "timeout"])
+async def test_response_is_freed_without_garbage_collection(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    await harness.get("/healthz")  # imports Tornado
+    if ending == "timeout":
+        monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.01)
+    gc.disable()
+    tracemalloc.start()
+    try:
+        with connect_stalled_client(harness.port) as connection:
+            connection.sendall(b"GET /held?large HTTP/1.0\r\n\r\n")
+            await harness.received_paths.get()
+            (task,) = (each for each in asyncio.all_tasks() if "_serve" in repr(each.get_coro()))
+            harness.may_respond.set()
+            if ending == "closed before":
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            else:
+                await asyncio.to_thread(connection.recv, 1)
+            if ending == "timeout":
+                await wait_for_reset(connection)
+        await asyncio.wait([task])
+        await asyncio.sleep(0)
+        assert tracemalloc.get_traced_memory()[0] < len(LARGE_BODY)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+
+
+async def test_close_drops_incomplete_request_without_logging(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    harness = HttpHarness()
+    harness.port = await harness.server.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    writer.write(b"GET /metrics")
+    await harness.get("/healthz")  # ensures that the earlier connection has been accepted
+    await harness.server.close()
+    assert await asyncio.wait_for(reader.read(), 5) == b""
+    writer.close()
+    await asyncio.sleep(0)
+    assert not caplog.records
+
+
+async def test_close_cancels_running_handler_without_logging(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    request = asyncio.ensure_future(harness.get("/held"))
+    await harness.received_paths.get()
+    await harness.server.close()
+    assert await request == (b"", {}, b"")
+    assert not caplog.records
+
+
+async def test_silent_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 0.05)
+    assert await harness.send(b"") == (b"", {}, b"")
+
+
+async def test_large_response_is_sent_completely(harness: HttpHarness) -> None:
+    assert (await harness.get("/large"))[2] == LARGE_BODY
+
+
+@pytest.mark.parametrize("is_half_close", [True, False])
+async def test_client_may_close_while_handler_runs(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, is_half_close: bool
+) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    await harness.get("/healthz")  # each round trip lets the server process the previous step
+    writer.write(b"GET /held HTTP/1.0\r\n\r\n")
+    (writer.write_eof if is_half_close else writer.close)()
+    await harness.received_paths.get()
+    await harness.get("/healthz")
+    harness.may_respond.set()
+    await harness.get("/healthz")
+    assert (await asyncio.wait_for(reader.read(), TIMEOUT_S)).endswith(b"released\n") == is_half_close
+    assert not caplog.records
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        pytest.param(b"\x16\x03\x01\xff", id="binary"),
+        pytest.param(b"GET / HTTP/1.1\r\nno colon", id="invalid header"),
+        pytest.param(b"POST / HTTP/1.1\r\nContent-Length: x", id="invalid length"),
+        pytest.param(b"GET / HTTP/1.1\r\nX: " + b"x" * MAX_HEADER_BYTES, id="oversized header"),
+    ],
+)
+async def test_malformed_request_is_not_logged(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, request_bytes: bytes
+) -> None:
+    caplog.set_level(logging.INFO)
+    assert (await harness.send(request_bytes + b"\r\n\r\n"))[0].startswith(b"HTTP/1.1 4")
+    logging.getLogger("tornado.general").info("from the embedding application")
+    assert caplog.messages == ["from the embedding application"]
+
+
+@pytest.mark.parametrize("error_class", [OSError, ImportError])
+async def test_failed_import_is_logged_once_and_retried(
+    harness: HttpHarness, caplog: pytest.LogCaptureFixture, error_class: type[Exception]
+) -> None:
+    with mock.patch.object(server, "importlib") as importlib:
+        importlib.import_module.side_effect = error_class("Too many open files")
+        for _ in range(3):
+            assert await harness.send(b"") == (b"", {}, b"")
+    (message,) = caplog.messages
+    assert "Too many open files" in message
+    status, _, _ = await harness.get("/healthz")
+    assert status == b"HTTP/1.1 200 OK"
