@@ -63,6 +63,7 @@ nav:
           - how-to/unblock-scheduled-partition.md
   - Reference:
       - reference/compatibility.md
+      - reference/limitations.md
       - reference/platforms.md
       - reference/cli.md
       - reference/config.md

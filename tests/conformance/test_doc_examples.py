@@ -1,4 +1,4 @@
-"""The examples in the quickstart, the testing guides and the examples folder work as pasted."""
+"""The examples in the README, the quickstart, the testing guides and the examples folder work as pasted."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, RECORDS_EXAMPLE, EMBEDDED
     re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
 )
 FAULT_EXAMPLES = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/inject-faults.md").read_text(), re.DOTALL)
+(README_EXAMPLE,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 TIMEOUT_S = 60
 
 
@@ -45,6 +46,7 @@ def test_pytest_fixture_example(tmp_path: Path, conftest: str, example: str):
 
 def test_examples_folder_and_helper_examples(tmp_path: Path):
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "test_readme.py").write_text(README_EXAMPLE)
     (tmp_path / "test_pasted.py").write_text("\n".join([RECORDS_EXAMPLE, *FAULT_EXAMPLES]))
     result = run_pytest(tmp_path)
     assert result.returncode == 0, result.stdout

@@ -1,6 +1,7 @@
-"""Draws the ratios of the realistic traffic workloads as an SVG chart."""
+"""Draws the ratios of the realistic traffic workloads, and the README's summary of them, as SVG charts."""
 
 import math
+from functools import partial
 from pathlib import Path
 
 import matplotlib
@@ -10,8 +11,8 @@ from matplotlib.patches import Patch
 
 from tests.bench.kafka import targets, traffic
 from tests.bench.kafka.brokers import KAFKA, ODRADEK
-from tests.bench.kafka.render import PARITY_TOLERANCE
-from tests.bench.kafka.results import Results
+from tests.bench.kafka.render import PARITY_TOLERANCE, format_number
+from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, TRAFFIC_METRICS, Row
 
 AHEAD, EVEN, BEHIND = "#3d8fd1", "#a5adb5", "#e8762c"
@@ -45,6 +46,42 @@ def write(results: Results, path: Path) -> None:
             ncols=len(legend),
             frameon=False,
         )
+        figure.savefig(path, metadata={"Date": None})
+
+
+def write_summary(results: Results, path: Path) -> None:
+    """Write the README's chart: startup, the worst row for memory, and the best, median and worst for throughput."""
+    names = sorted(
+        filter(lambda name: targets.ratio(results, name), traffic.WORKLOADS), key=partial(targets.ratio, results)
+    )
+    if not names:
+        return
+    hungriest = max(names, key=lambda name: targets.ratio(results, name, ".rss") or 0)
+    rows = [
+        ("Startup time", "until the first acknowledged record", "start", "s"),
+        (f"Peak memory, worst of {len(names)} workloads", traffic.WORKLOADS[hungriest].title, f"{hungriest}.rss", "MB"),
+    ]
+    for rank, name in (("best", names[-1]), ("median", names[(len(names) - 1) // 2]), ("worst", names[0])):
+        rows.append((f"Throughput, {rank} of {len(names)} workloads", traffic.WORKLOADS[name].title, name, "records/s"))
+    with matplotlib.rc_context(_STYLE):
+        figure = Figure(figsize=(9, 4), facecolor="white")
+        axes = figure.add_axes((0.4, 0.01, 0.59, 0.89), xlim=(0, 1.52), ylim=(len(rows) - 0.5, -0.5))
+        axes.set_axis_off()
+        for position, (title, subtitle, key, unit) in enumerate(rows):
+            measured = results.keys.get(key, Measurement())
+            ours, theirs = measured.median(ODRADEK), measured.median(KAFKA)
+            if ours and theirs:
+                widths = [value / max(ours, theirs) for value in (ours, theirs)]
+                bars = axes.barh([position - 0.18, position + 0.18], widths, height=0.33, color=[AHEAD, EVEN])
+                our_label, their_label = (f"{format_number(float(f'{value:.3g}'))} {unit}" for value in (ours, theirs))
+                axes.bar_label(
+                    bars, [f"{our_label} ({ours / theirs:.2f}\N{MULTIPLICATION SIGN})", their_label], padding=4, size=9
+                )
+            axes.text(-0.03, position - 0.18, title, ha="right", va="center", weight="bold")
+            axes.text(-0.03, position + 0.18, subtitle, ha="right", va="center", size=9, color="#555555")
+        legend = {AHEAD: "Odradek", EVEN: f"Apache Kafka {results.environment.get('Apache Kafka', '')}"}
+        handles = [Patch(color=color, label=label) for color, label in legend.items()]
+        figure.legend(handles=handles, loc="upper left", bbox_to_anchor=(0.39, 1), ncols=2, frameon=False)
         figure.savefig(path, metadata={"Date": None})
 
 

@@ -272,6 +272,7 @@ def _write_document(all_results: Results, path: Path, *, allow_missing: bool) ->
     from tests.bench.kafka import chart
 
     chart.write(all_results, path.with_name(render.CHART_FILE))
+    chart.write_summary(all_results, path.with_name(render.SUMMARY_CHART_FILE))
     stored.save(path.with_name(render.RESULTS_FILE), all_results)
     path.write_text(render.document(all_results), encoding="utf-8")
     print(f"wrote {path}")

@@ -1,5 +1,6 @@
 """Renders benchmark results as console tables and as the Markdown report."""
 
+import dataclasses
 import math
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,6 +17,7 @@ METHOD_FILE = Path(__file__).with_name("method.md")
 """Handwritten text that is included before and after the generated tables."""
 
 CHART_FILE = "benchmarks.svg"
+SUMMARY_CHART_FILE = "benchmarks-summary.svg"
 RESULTS_FILE = "benchmarks.json"
 
 USAGE_COLUMNS = {
@@ -82,7 +84,6 @@ def cells(row: Row, results: Results) -> list[str]:
         _with_spread(measured, ODRADEK),
         _with_spread(measured, row.compared_with),
         "-" if are_both_zero else ratio_text(ratio),
-        *target_cells(row),
         "below resolution" if are_both_zero else verdict(row, ratio, results.failures_of(row.key)),
         format_number(cpu_used.median(ODRADEK)),
         format_number(cpu_used.median(row.compared_with)),
@@ -101,9 +102,9 @@ def section_lines(section: Section, results: Results) -> list[str]:
     """Write a section as a table."""
     other = section.compared_with.capitalize()
     cpu_headings = ("Odradek CPU", f"{other} CPU", "CPU ratio")
-    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Target", "Stretch", "Result", *cpu_headings)
-    rulers = ("---", "---", "---:", "---:", "---:", "---", "---", "---", "---:", "---:", "---:")
-    rows = (_line(cells(row, results)) for row in section.rows)
+    headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Result", *cpu_headings)
+    rulers = ("---", "---", "---:", "---:", "---:", "---", "---:", "---:", "---:")
+    rows = (_line(cells(_without_target(row), results)) for row in section.rows)
     return [f"### {section.title}", "", _line(headings), _line(rulers), *rows, ""]
 
 
@@ -125,9 +126,22 @@ def _target_lines(results: Results) -> list[str]:
     return [*_table_lines("Targets", headings, rows), *misses, ""]
 
 
+def _without_target(row: Row) -> Row:
+    """The targets are for developers, so they appear on the console but not in the report."""
+    return dataclasses.replace(row, target=None, stretch_target=None)
+
+
+def _summary_lines(results: Results) -> list[str]:
+    rows = [
+        [item.row.title, item.row.compared_with.capitalize(), ratio_text(item.worst if item.is_complete else None)]
+        for item in targets.evaluate(results)
+    ]
+    return _table_lines("Summary", ["Measurement", "Relative to", "Ratio"], rows)
+
+
 def _traffic_lines(results: Results) -> list[str]:
     """Write an overview of the ratios, the values of each metric, and the resource usage."""
-    metrics = (*TRAFFIC_METRICS, CPU_WITHOUT_JIT)
+    metrics = [_without_target(metric) for metric in (*TRAFFIC_METRICS, CPU_WITHOUT_JIT)]
     overview = [
         [workload.title, *(_traffic_ratio(results, name, metric) for metric in metrics), _limits(results, name)]
         for name, workload in traffic.WORKLOADS.items()
@@ -138,7 +152,7 @@ def _traffic_lines(results: Results) -> list[str]:
     titles = [metric.title[0].upper() + metric.title[1:] for metric in metrics]
     lines = _table_lines("Realistic traffic", ["Workload", *titles, "Saturated (Odradek / Kafka)"], overview)
     in_flight = _medians(results, "franz-flush.in_flight")
-    lines += [f"Bold ratios miss their target. Mean requests in flight with `flush.messages=1`: {in_flight}.", ""]
+    lines += [f"Bold ratios favour Kafka. Mean requests in flight with `flush.messages=1`: {in_flight}.", ""]
     rows = [
         [
             f"`{name}`",
@@ -159,7 +173,7 @@ def _traffic_ratio(results: Results, name: str, metric: Row) -> str:
     ratio = targets.ratio(results, name, metric.key)
     if ratio is None:
         return verdict(metric, None, results.keys.get(name, Measurement()).failures)
-    return ratio_text(ratio) if metric.is_met(ratio, metric.target) else f"**{ratio_text(ratio)}**"
+    return ratio_text(ratio) if metric.is_met(ratio, metric.target or 1.0) else f"**{ratio_text(ratio)}**"
 
 
 def _limits(results: Results, name: str) -> str:
@@ -190,7 +204,7 @@ def table(results: Results) -> str:
         for row in section.rows:
             measured = results.keys.get(row.key)
             if measured is not None and section is not TRAFFIC:
-                title, unit, ours, theirs, ratio, _, _, verdict_text, *cpu_used = cells(row, results)
+                title, unit, ours, theirs, ratio, verdict_text, *cpu_used = cells(row, results)
                 lines.append(
                     f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<17} {ratio:>6} {verdict_text:<11} cpu "
                     f"{' '.join(cpu_used)}"
@@ -222,7 +236,7 @@ def document(results: Results) -> str:
     """Render the Markdown report."""
     lines = [INTRODUCTION_FILE.read_text(encoding="utf-8").strip(), ""]
     lines += ["## Results", "", f"![Throughput, CPU and latency of Odradek relative to Kafka]({CHART_FILE})", ""]
-    lines += _target_lines(results) + _traffic_lines(results)
+    lines += _summary_lines(results) + _traffic_lines(results)
     for section in SECTIONS:
         if section is not TRAFFIC:
             lines += section_lines(section, results)

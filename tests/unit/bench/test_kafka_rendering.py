@@ -1,5 +1,7 @@
 """Tests for the benchmark report: verdicts, number formatting and missing measurements."""
 
+import re
+
 import pytest
 
 from tests.bench.kafka import render, workloads
@@ -93,7 +95,7 @@ def test_zero_medians_have_no_ratio() -> None:
     results = Results()
     for side in (ODRADEK, KAFKA):
         results.add_sample(LOWER_IS_BETTER.key, side, 0.0)
-    assert render.cells(LOWER_IS_BETTER, results)[4:8] == ["-", "≤ 0.167", "≤ 0.100", "below resolution"]
+    assert render.cells(LOWER_IS_BETTER, results)[4:6] == ["-", "below resolution"]
 
 
 def test_report_contains_all_rows_and_static_sections() -> None:
@@ -101,6 +103,10 @@ def test_report_contains_all_rows_and_static_sections() -> None:
     assert all(f"| {row.title} |" in text for section in SECTIONS for row in section.rows)
     assert render.INTRODUCTION_FILE.read_text(encoding="utf-8").strip() in text
     assert render.CONCLUSION_FILE.read_text(encoding="utf-8").strip() in text
+
+
+def test_report_does_not_mention_targets() -> None:
+    assert re.findall(r"(?i)\btarget\b|stretch|missed", render.document(_build_complete_results())) == []
 
 
 def test_every_row_comes_from_a_workload() -> None:
