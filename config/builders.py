@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, GROUP_KEYS, LISTENER_PREFIX
 from odradek.config.keys.coordinator import ASSIGNORS_BY_CLASS
@@ -19,7 +20,6 @@ from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
 from odradek.config.views import (
     HTTP_LISTENER_NAME,
     HTTPS_LISTENER,
-    LONG_MAX,
     AlterLogDirsConfig,
     AuthorizerConfig,
     BrokerConfig,
@@ -368,8 +368,8 @@ def build_cluster_config(resolver: ConfigResolver) -> ClusterConfig:
     return ClusterConfig(
         session_timeout_ms=get("odradek.cluster.session.timeout.ms"),
         inline_bytes_per_second=get("odradek.cluster.wal.inline.bytes.per.second"),
-        checkpoint_interval_ms=get("odradek.cluster.checkpoint.interval.ms"),
-        checkpoint_bytes=get("odradek.cluster.checkpoint.bytes"),
+        offload_interval_ms=get("odradek.cluster.checkpoint.interval.ms"),
+        offload_bytes=get("odradek.cluster.checkpoint.bytes"),
         maintenance_interval_ms=get("odradek.cluster.maintenance.interval.ms"),
         object_deletion_delay_ms=get("odradek.cluster.object.deletion.delay.ms"),
         metadata_max_staleness_ms=get("odradek.cluster.metadata.max.staleness.ms"),

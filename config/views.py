@@ -11,8 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any, NamedTuple, Protocol
 
-INT_MAX = 2**31 - 1
-LONG_MAX = 2**63 - 1
+from odradek.config.constants import INT_MAX, LONG_MAX
 
 NO_DECOMPRESSED_LIMIT = INT_MAX - 8
 """Default of max.decompressed.message.bytes, treated as unlimited."""
@@ -227,8 +226,8 @@ class ClusterConfig(NamedTuple):
 
     session_timeout_ms: int = 6_000
     inline_bytes_per_second: int = 8_000_000
-    checkpoint_interval_ms: int = 30_000
-    checkpoint_bytes: int = 64 * 1024 * 1024
+    offload_interval_ms: int = 30_000
+    offload_bytes: int = 64 * 1024 * 1024
     maintenance_interval_ms: int = 60_000
     object_deletion_delay_ms: int = 3_600_000
     metadata_max_staleness_ms: int = 120_000

@@ -35,7 +35,7 @@ from odradek.broker.partition.errors import (
 )
 from odradek.broker.partition.manager import PartitionManager, PartitionOwnership, PartitionRef, to_timeout_s
 from odradek.broker.partition.partition import Partition
-from odradek.broker.partition.transactions import MarkerWriter
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import CLUSTER_ACTION
 from odradek.protocol.errors import ErrorCode
@@ -166,7 +166,7 @@ class ClusteredPartitionTransactionsApi(PartitionTransactionsApi):
 
     Args:
         partitions: The partitions hosted by this broker.
-        marker_writer: Appends commit and abort markers to partitions.
+        marker_appender: Appends commit and abort markers to partitions.
         image: Returns the current metadata image.
         node_id: This broker's id.
     """
@@ -174,11 +174,11 @@ class ClusteredPartitionTransactionsApi(PartitionTransactionsApi):
     def __init__(
         self,
         partitions: PartitionManager,
-        marker_writer: MarkerWriter,
+        marker_appender: LocalMarkerAppender,
         image: Callable[[], MetadataImage],
         node_id: int,
     ) -> None:
-        super().__init__(partitions, marker_writer)
+        super().__init__(partitions, marker_appender)
         self._image = image
         self._node_id = node_id
         self._latest_sequences: OrderedDict[int, int] = OrderedDict()  # by sender token, least recently used first

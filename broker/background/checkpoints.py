@@ -19,7 +19,8 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
-from odradek.config.views import LONG_MAX, LogManagerConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms

@@ -24,14 +24,14 @@ class OwnedPartition:
         id: The partition.
         partition: Its leadership and local log.
         remote: Its segments in the catalog, which are attached to the log.
-        checkpoint_offset: The end of those segments. Later records are only in WALs and in the local log.
-        has_other_sources: Whether the partition lists other writers' WALs, which only a checkpoint can end.
+        offloaded_offset: The end of those segments. Later records are only in WALs and in the local log.
+        has_other_sources: Whether the partition lists other writers' WALs, which only an offload can end.
     """
 
     id: TopicIdPartition
     partition: Partition
     remote: RemoteLog
-    checkpoint_offset: int
+    offloaded_offset: int
     has_other_sources: bool
 
 

@@ -20,7 +20,7 @@ OPERATION_TIMEOUT_S: Final = 120.0
 COMMIT_TIMEOUT_S: Final = 5.0
 """Limits one attempt at a WAL commit, which gets another second for each megabyte."""
 MAX_MARKED_OBJECTS = 10_000
-"""The objects that one operation of garbage collection examines, while checkpoints wait for it."""
+"""The objects that one operation of garbage collection examines, while offloads wait for it."""
 
 MAX_DELAY_MS: Final = 1000 * 365 * 86_400_000
 """A thousand years. PostgreSQL rejects date arithmetic with the largest values of a config."""
@@ -54,16 +54,16 @@ class WalRow(NamedTuple):
 
 
 class StoredPartition(NamedTuple):
-    """A partition's latest checkpoint, and the writers whose WALs may continue it, oldest first."""
+    """A partition's offloaded state, and the writers whose WALs may continue it, oldest first."""
 
     log_start_offset: int
-    checkpoint_offset: int
+    offloaded_offset: int
     state: bytes | None
     source_writers: Sequence[int]
     segments: list[RemoteSegment]
 
 
-class PartitionCheckpoint(NamedTuple):
+class OffloadedState(NamedTuple):
     """The serialized state of a partition at an offset below which all records are in segments."""
 
     partition: TopicIdPartition
@@ -240,7 +240,7 @@ class ClusterDatabase:
         return [partition for partition in leader_epochs if (partition.topic_id, partition.partition) in owned]
 
     async def read_partitions(self, partitions: Sequence[TopicIdPartition]) -> dict[TopicIdPartition, StoredPartition]:
-        """Return the checkpoints and segments of partitions, from one snapshot. Deleted partitions are omitted."""
+        """Return the offloaded states and segments of partitions, from one snapshot. Deleted partitions are omitted."""
         query = """
             SELECT wanted.index, log_start_offset, checkpoint_offset, state, source_writers, ARRAY(
                 SELECT s FROM odradek.segments s WHERE (s.topic_id, s.partition) = (p.topic_id, p.partition)
@@ -262,16 +262,16 @@ class ClusterDatabase:
             committed_end_offsets: The end of each partition's records in this writer's WAL, or 0 if there are none.
 
         Raises:
-            PreconditionFailed: Some of those records are not checkpointed.
+            PreconditionFailed: Some of those records are not offloaded.
         """
         await self._operation("release_partitions", _partition_values(committed_end_offsets))
 
-    async def commit_checkpoint(
+    async def commit_offload(
         self,
         *,
         objects: Sequence[NewObject],
         segments: Iterable[RemoteSegment],
-        checkpoints: Iterable[PartitionCheckpoint],
+        states: Iterable[OffloadedState],
         trim_sequence: int,
         linked_keys: Iterable[tuple[bytes, Sequence[str]]] = (),
     ) -> None:
@@ -279,14 +279,14 @@ class ClusterDatabase:
 
         Args:
             objects: The objects that hold the segments.
-            segments: The records between each partition's previous checkpoint and its new one.
-            checkpoints: The new checkpoints. Their partitions no longer need the WALs of other writers.
+            segments: The records between each partition's previous offloaded offset and its new one.
+            states: The new states. Their partitions no longer need the WALs of other writers.
             trim_sequence: The last WAL row to delete, or 0 for none.
-            linked_keys: The id of each linked slice, and its WAL objects, to which the WAL must still refer.
+            linked_keys: The id of each linked segment, and its WAL objects, to which the WAL must still refer.
         """
-        states = [(p.topic_id, p.partition, epoch, offset, state) for p, epoch, offset, state in checkpoints]
+        state_rows = [(p.topic_id, p.partition, epoch, offset, state) for p, epoch, offset, state in states]
         rows = _segment_rows(segments)
-        await self._operation("commit_checkpoint", objects, rows, list(linked_keys), states, trim_sequence)
+        await self._operation("commit_checkpoint", objects, rows, list(linked_keys), state_rows, trim_sequence)
 
     async def replace_segments(
         self, *, objects: Sequence[NewObject], removed: Iterable[RemoteSegment], added: Iterable[RemoteSegment]
@@ -298,8 +298,8 @@ class ClusterDatabase:
         """Raise the log start offsets of owned partitions, and remove the segments that end at or below them."""
         await self._operation("advance_log_starts", _partition_values(offsets))
 
-    async def find_shared_slices(self, topic_ids: Iterable[bytes], min_age_ms: int, max_count: int) -> list[bytes]:
-        """Return the ids of slices of owned partitions whose pack is shared and at least `min_age_ms` old."""
+    async def find_shared_segments(self, topic_ids: Iterable[bytes], min_age_ms: int, max_count: int) -> list[bytes]:
+        """Return the ids of segments of owned partitions whose pack is shared and at least `min_age_ms` old."""
         query = """
             SELECT s.segment_id FROM odradek.partitions p JOIN odradek.segments s USING (topic_id, partition)
             JOIN odradek.objects o ON o.key = s.object_key

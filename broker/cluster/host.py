@@ -20,9 +20,9 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.catalog.checkpoint_state import restore_log
-from odradek.broker.cluster.catalog.checkpointer import Checkpointer
 from odradek.broker.cluster.catalog.hydration import DamagedSegment
+from odradek.broker.cluster.catalog.offloaded_state import restore_log
+from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
 from odradek.broker.cluster.wal.log import WriteAheadLog
@@ -68,7 +68,7 @@ class _State(Enum):
     OPENING = auto()
     OFFLINE = auto()  # owned, but it could not be opened; its source WALs are kept
     SERVING = auto()
-    DRAINING = auto()  # demoted, and waiting for its checkpoint
+    DRAINING = auto()  # demoted, and waiting for its offload
     RELEASING = auto()
 
 
@@ -107,7 +107,7 @@ class PartitionHost:
         partitions: The registry of served partitions.
         logs: Holds the local logs.
         wal: Commits the appends.
-        checkpointer: Checkpoints partitions before their release.
+        offloader: Offloads partitions before their release.
         prepare_log: Awaited before a replayed partition is served. Cancelled if that is no longer necessary.
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.
         refresh_metadata: Catches up with the metadata, within a short time limit.
@@ -125,7 +125,7 @@ class PartitionHost:
         partitions: PartitionManager,
         logs: LogManager,
         wal: WriteAheadLog,
-        checkpointer: Checkpointer,
+        offloader: Offloader,
         prepare_log: Callable[[OwnedPartition], Awaitable[None]],
         stop_maintenance: Callable[[TopicPartition], bool],
         refresh_metadata: Callable[[], Awaitable[None]],
@@ -135,7 +135,7 @@ class PartitionHost:
         self._partitions = partitions
         self._logs = logs
         self._wal = wal
-        self._checkpointer = checkpointer
+        self._offloader = offloader
         self._prepare_log = prepare_log
         self._stop_maintenance = stop_maintenance
         self._refresh_metadata = refresh_metadata
@@ -381,7 +381,7 @@ class PartitionHost:
         return True
 
     def _begin_release(self, slot: _Slot) -> None:
-        """Stop using a partition that was deleted, was never served, or is checkpointed."""
+        """Stop using a partition that was deleted, was never served, or is offloaded."""
         slot.state = _State.RELEASING
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
@@ -498,7 +498,7 @@ class PartitionHost:
     async def _create_logs(
         self, slots: list[_Slot], stored: Mapping[TopicIdPartition, StoredPartition], replays: list[Replay]
     ) -> None:
-        """Create logs at their checkpoints. Add those that have source WALs to `replays`, and finish the others."""
+        """Create logs at their offloaded offsets. Add those with source WALs to `replays`, and finish the others."""
         image = self._context.image()
         configs = {name: self._partitions.get_log_config(name, image) for name in {slot.tp.topic for slot in slots}}
         new_logs = [
@@ -544,7 +544,7 @@ class PartitionHost:
             log.advance_high_watermark(log.log_end_offset)
             log.increment_log_start_offset(stored.log_start_offset)
             partition = self._partitions.create_partition(log)
-            slot.owned = OwnedPartition(slot.id, partition, log.remote, stored.checkpoint_offset, has_other_sources)
+            slot.owned = OwnedPartition(slot.id, partition, log.remote, stored.offloaded_offset, has_other_sources)
             slot.task = self._tasks.spawn("prepare", self._prepare_and_serve(slot, slot.owned))
 
     async def _prepare_and_serve(self, slot: _Slot, owned: OwnedPartition) -> None:
@@ -564,14 +564,14 @@ class PartitionHost:
                 histogram.observe(self._loop.time() - opening.started_s)
             self._serve(slot)
             if owned.has_other_sources:
-                self._checkpointer.request()
+                self._offloader.request()
 
     # --- releasing ---
 
     async def _drain(self, slots: list[_Slot]) -> None:
-        """Checkpoint demoted partitions, which includes waiting for their commits, and release them."""
+        """Offload demoted partitions, which includes waiting for their commits, and release them."""
         draining = {slot: slot.owned for slot in slots if slot.owned is not None}
-        await self._checkpointer.checkpoint(draining.values())
+        await self._offloader.offload(draining.values())
         # A partition that was served again meanwhile, and has new records, is left to the task of its next demotion.
         drained = [slot for slot in slots if slot.state is _State.DRAINING and not _needs_object_store(slot)]
         for slot in drained:
@@ -610,8 +610,8 @@ def _get_own_end_offset(slot: _Slot) -> int:
 
 
 def _needs_object_store(slot: _Slot) -> bool:
-    """Return whether a partition has been served and has records above its checkpoint."""
-    return slot.owned is not None and _get_own_end_offset(slot) > slot.owned.checkpoint_offset
+    """Return whether a partition has been served and has records above its offloaded offset."""
+    return slot.owned is not None and _get_own_end_offset(slot) > slot.owned.offloaded_offset
 
 
 def _rejection_sort_key(header: BatchHeader) -> tuple[int, int]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from odradek.broker.cluster.catalog.checkpointer import Checkpointer
 from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
+from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.host import PartitionHost
@@ -27,7 +27,7 @@ class ClusterMonitor:
     context: ClusterContext
     membership: MembershipManager
     wal: WriteAheadLog
-    checkpointer: Checkpointer
+    offloader: Offloader
     hydrator: LogHydrator
     compaction_uploader: CompactionUploader
     store_maintenance: StoreMaintenance
@@ -58,10 +58,10 @@ class ClusterMonitor:
         return writer.has_lease() and writer.node_id == min((b.broker_id for b in image.unfenced_brokers()), default=-1)
 
     def find_problems(self) -> Iterator[RemoteProblem]:
-        """Yield the faults of PostgreSQL, the write-ahead log and checkpoints."""
+        """Yield the faults of PostgreSQL, the write-ahead log and offloads."""
         if (reason := self.context.database.heartbeat_connection.last_error) is not None:
             yield RemoteProblem("PostgreSQL is unavailable", reason, "DATABASE_UNAVAILABLE")
         if self.wal.capacity.is_rejecting:
             yield RemoteProblem("The write-ahead log is full", "produce requests are rejected", "WAL_FULL")
-        if (reason := self.checkpointer.last_error) is not None:
-            yield RemoteProblem("Checkpoints are failing", reason, "CHECKPOINTS_STALLED")
+        if (reason := self.offloader.last_error) is not None:
+            yield RemoteProblem("Offloads are failing", reason, "OFFLOADS_STALLED")

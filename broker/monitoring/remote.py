@@ -45,7 +45,7 @@ class RemoteTierMonitor:
 
     Args:
         store: The object store.
-        catalog: The catalog, which need not be loaded. None in a cluster, which has checkpoints instead of copies.
+        catalog: The catalog, which need not be loaded. None in a cluster, which has offloads instead of copies.
         stats: The counters and failures of copies, reads and deletions.
     """
 

@@ -58,7 +58,7 @@ MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
 SMALL_REQUEST_BYTES: Final = 1024
-"""A request up to this size has few elements, and starts immediately even if others have overrun their slices."""
+"""A request up to this size has few elements, and starts immediately even if others have overrun their time."""
 _MAX_POLLED_WHILE_QUEUED: Final = 4
 """While the run queue is this short, ignoring a readable socket is cheaper than unregistering it."""
 _API_KEY_BYTES: Final = 2

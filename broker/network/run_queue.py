@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from odradek.broker.network.route import TIME_SLICE_NS
 
 MAX_OVERRUN_NS: Final = 10_000_000
-"""Time per event loop iteration for requests that overrun their slice. Further expensive ones start in the queue."""
+"""Time per event loop iteration for requests that overrun their time slice. Further expensive ones are queued."""
 
 
 class RunQueue:

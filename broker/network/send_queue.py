@@ -1,4 +1,4 @@
-"""A connection's ordered queue of unsent bytes and file regions. It is the only writer to the transport.
+"""A connection's ordered queue of unsent bytes and file regions. Nothing else writes to the transport.
 
 A region is a byte range of a log segment. File regions are sent from the page cache with sendfile. Memory regions
 already hold their data and are sent as bytes. Small cached file regions are copied and coalesced with adjacent buffers.
@@ -107,7 +107,7 @@ class SendQueue:
                 if isinstance(item, (bytes, bytearray)):
                     size += len(item)
                 elif isinstance(item, memoryview):
-                    size += memoryview(item.obj).nbytes  # a slice keeps the whole buffer alive
+                    size += memoryview(item.obj).nbytes  # a view keeps the whole buffer alive
                 elif len(item) <= MAX_COALESCE_BYTES:
                     copied_size += len(item)
             self._memory_bytes = size + min(copied_size, MAX_GATHER_BYTES) + ITEM_OVERHEAD_BYTES * len(self._items)

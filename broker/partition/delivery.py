@@ -32,7 +32,7 @@ from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.scheduler import TIME_SLICE_NS
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.errors import LogClosed, StorageError, StorageFailure
 

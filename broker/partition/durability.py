@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar, cast
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
 from odradek.storage.env.fs import Buffer
 from odradek.storage.log.partition_log import PartitionLog

@@ -29,7 +29,8 @@ from odradek.broker.partition.errors import (
 )
 from odradek.broker.partition.purgatory import PartitionWatcher
 from odradek.broker.runtime.instruments import TopicStats
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.control import build_marker
 from odradek.storage.delivery.watermark import DeliveryTracker, ScanBudget
 from odradek.storage.env.fs import Buffer

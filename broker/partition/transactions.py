@@ -71,7 +71,7 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
     return end_offset
 
 
-class MarkerWriter:
+class LocalMarkerAppender:
     """Writes transaction markers for the transaction coordinator and for WriteTxnMarkers requests.
 
     Args:

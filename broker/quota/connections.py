@@ -18,7 +18,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from odradek.broker.quota.manager import IP, MAX_SENSORS, SENSOR_EXPIRY_MS, Entity, EntityQuotas, extract_limits
 from odradek.broker.quota.rates import QuotaWindows, SampledRate
-from odradek.config.views import INT_MAX, ConnectionLimits
+from odradek.config.constants import INT_MAX
+from odradek.config.views import ConnectionLimits
 
 CONNECTION_RATE_KEY = "connection_creation_rate"
 BROKER_WIDE = ""

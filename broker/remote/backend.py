@@ -24,7 +24,7 @@ class ObjectInfo(NamedTuple):
     modified_ms: int
 
 
-class ObjectWriter(Protocol):
+class ObjectUpload(Protocol):
     """An object that is being written. It is invisible until it is committed. Calls must not overlap."""
 
     async def write(self, data: bytes) -> None:
@@ -49,7 +49,7 @@ class Backend(Protocol):
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         """Delete the partial objects that have not been written for `min_age_s`, if possible."""
 
-    def open_writer(self, key: str, *, is_parallel: bool) -> ObjectWriter:
+    def open_upload(self, key: str, *, is_parallel: bool) -> ObjectUpload:
         """Begin to write an object, which replaces any object with that key. See `ObjectStore.put`."""
 
     async def get(self, key: str, max_bytes: int) -> bytes | None:

@@ -94,7 +94,7 @@ class CloudBackend:
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         """Do nothing: obstore cannot list multipart uploads, so the bucket needs a lifecycle rule that aborts them."""
 
-    def open_writer(self, key: str, *, is_parallel: bool) -> _Upload:
+    def open_upload(self, key: str, *, is_parallel: bool) -> _Upload:
         """Begin an upload, which becomes a multipart upload once several writes exceed one part."""
         return _Upload(self._store, key, PARTS_IN_FLIGHT if is_parallel else 1)
 
@@ -124,7 +124,7 @@ class CloudBackend:
 
 
 class _Upload:
-    """Implements `ObjectWriter`."""
+    """Implements `ObjectUpload`."""
 
     def __init__(self, store: ObjectStore, key: str, parts_in_flight: int) -> None:
         self._store = store

@@ -38,7 +38,7 @@ INDEX: Final = -1
 """The chunk number that stands for a segment's read index."""
 
 MAX_QUEUED_READ_AHEAD: Final = 64
-MAX_SMALL_SLICE_BYTES: Final = 256 * 1024
+MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
@@ -346,10 +346,10 @@ class Downloader:
                 self._queue = {chunk.key: chunk} | self._queue
 
     async def _download_index(self, segment: RemoteSegment, with_batches: bool) -> tuple[memoryview, memoryview | None]:
-        """Return a read index and, if one request can get both for a small slice of a pack, the batches."""
+        """Return a read index and, if one request can get both for a small segment of a pack, the batches."""
         location = read_index_range(segment)
         is_adjacent = segment.pack_key is not None and segment.data_position + segment.size == location.position
-        if not (with_batches and is_adjacent and segment.size <= MAX_SMALL_SLICE_BYTES):
+        if not (with_batches and is_adjacent and segment.size <= MAX_SMALL_SEGMENT_BYTES):
             return await self.download(segment, location), None
         data = await self.download(
             segment, ObjectRange(location.key, segment.data_position, segment.size + location.size)

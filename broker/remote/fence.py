@@ -1,6 +1,6 @@
 """Keeps brokers that were started from copies of one data directory from changing the same prefix.
 
-The owner of a prefix is the writer of the latest claim: an object that is named after its generation, is created only
+The owner of a prefix made the latest claim: an object that is named after its generation, is created only
 if it does not exist, and holds a random token. A broker stores the token in its metadata directory first, so a
 directory that lacks the latest token is outdated. The owner claims a new generation at startup and after changes.
 

@@ -54,7 +54,7 @@ class FileBackend:
         """Delete the staging files that have not been written for `min_age_s`."""
         await self.run(partial(self._remove_staging_files, min_age_s))
 
-    def open_writer(self, key: str, *, is_parallel: bool) -> _StagedFile:
+    def open_upload(self, key: str, *, is_parallel: bool) -> _StagedFile:
         """Begin to write an object, always sequentially."""
         return _StagedFile(self, _parse_key(key))
 
@@ -198,7 +198,7 @@ class FileBackend:
 
 
 class _StagedFile:
-    """Implements `ObjectWriter`."""
+    """Implements `ObjectUpload`."""
 
     def __init__(self, backend: FileBackend, path: PurePosixPath, *, may_replace: bool = True) -> None:
         self._backend = backend

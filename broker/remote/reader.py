@@ -59,7 +59,7 @@ MAX_SEQUENCES: Final = 4096
 _PartitionKey = tuple[bytes, int]
 
 
-class RemoteSlice(NamedTuple):
+class RemoteReadResult(NamedTuple):
     """The result of a remote read. The caller must release the region."""
 
     region: Region | None = None
@@ -164,7 +164,7 @@ class RemoteLogReader:
         include_pending: bool = False,
         is_first_partition: bool = True,
         last_offset: int | None = None,
-    ) -> RemoteSlice:
+    ) -> RemoteReadResult:
         """Locate whole batches in one chunk. On a scheduled topic, stop at the first batch that is not due.
 
         Args:
@@ -182,7 +182,7 @@ class RemoteLogReader:
             RemoteStorageError: The catalog has no segment for the offset, or the last download of the data failed.
         """
         if offset >= max_offset:
-            return RemoteSlice()
+            return RemoteReadResult()
         log, key, fetch_offset = partition.log, (partition.topic_id, partition.tp.partition), offset
         now_s = self._now_s()
         sequence = self._sequences.get((key, offset)) or _Sequence(last_read_s=now_s)
@@ -199,16 +199,16 @@ class RemoteLogReader:
                 raise self._errors.on_gap(partition, offset)
             index = self._downloader.get_index(demand, segment, offset)
             if index is None:
-                return RemoteSlice()
+                return RemoteReadResult()
             if (number := index.find_chunk(offset)) < index.chunk_count:
                 break
             offset = segment.end_offset
             if offset >= log.local_log_start_offset:
-                return RemoteSlice(local_offset=offset)
+                return RemoteReadResult(local_offset=offset)
         chunk = self._downloader.get_chunk(demand, index, number)
         if chunk is None:
             self._read_ahead(demand, index, number, read_ahead_bytes)
-            return RemoteSlice()
+            return RemoteReadResult()
         table = chunk.table
         hides_pending = log.delivery is not None and not include_pending
         max_timestamp = self._now_ms() - log.config.delivery_clock_uncertainty_ms if hides_pending else None
@@ -220,7 +220,7 @@ class RemoteLogReader:
         if not batches:
             if min_one_batch:  # the batch is hidden, possibly for a long time
                 self._chunks.end_lease(chunk)
-            return RemoteSlice()
+            return RemoteReadResult()
         end_offset, aborted = table.end_offsets[batches[-1]], None
         if include_aborted:
             indexed = table.collect_aborted(offset, end_offset)
@@ -242,7 +242,7 @@ class RemoteLogReader:
         sequence = _Sequence(recent_size + len(region), now_s, exclusive_size + len(region), chunk.key)
         _put_bounded(self._sequences, (key, end_offset), sequence)
         _put_bounded(self._last_end_offsets, key, end_offset)
-        return RemoteSlice(region, aborted)
+        return RemoteReadResult(region, aborted)
 
     def _read_ahead(self, fetch: Demand, index: SegmentIndex, number: int, size: int) -> None:
         demand = Demand(fetch.partition, Priority.READ_AHEAD, is_transient=fetch.is_transient)

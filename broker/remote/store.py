@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from odradek import _platform
-from odradek.broker.remote.backend import Backend, ObjectInfo, ObjectWriter, StoreRejected
+from odradek.broker.remote.backend import Backend, ObjectInfo, ObjectUpload, StoreRejected
 from odradek.broker.remote.file_backend import FileBackend
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.tasks import TaskOwner
@@ -125,7 +125,7 @@ class ObjectStore:
             is_parallel: Whether to send several parts at a time. That is faster, but can occupy several cores.
         """
         self.check_claimed()
-        writer = self._backend.open_writer(key, is_parallel=is_parallel)
+        upload = self._backend.open_upload(key, is_parallel=is_parallel)
         step: asyncio.Task[BaseException | None] | None = None
         size = 0
 
@@ -145,13 +145,13 @@ class ObjectStore:
                     self._count_transfer(len(chunk))
                     if size > SMALL_UPLOAD_BYTES and not is_large:
                         is_large = await self._large_uploads.acquire()
-                    await run_step(writer.write(chunk))
+                    await run_step(upload.write(chunk))
             else:
-                await run_step(writer.write(data))
-            await run_step(writer.commit())
+                await run_step(upload.write(data))
+            await run_step(upload.commit())
             self._stats.store_error = None
         except BaseException:
-            abort = self._tasks.spawn("abort", self._abort(key, writer, step))
+            abort = self._tasks.spawn("abort", self._abort(key, upload, step))
             if is_large:
                 is_large = False
                 abort.add_done_callback(lambda _: self._large_uploads.release())
@@ -266,11 +266,11 @@ class ObjectStore:
             raise
         self._stats.store_error = self._claim_error
 
-    async def _abort(self, key: str, writer: ObjectWriter, step: Awaitable[object] | None) -> None:
+    async def _abort(self, key: str, upload: ObjectUpload, step: Awaitable[object] | None) -> None:
         if step is not None:
             await step
         try:
-            await writer.abort()
+            await upload.abort()
         except RemoteStorageError as error:
             logger.warning("incomplete upload not discarded key=%s reason=%s", key, error)
 

@@ -290,7 +290,7 @@ class TopicBasedCatalog:
             self._reject(change, reason)
         elif not self._is_writing:
             self._is_writing = True
-            self._tasks.spawn("writer", self._write_pending())
+            self._tasks.spawn("append", self._write_pending())
         try:
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 reason = await asyncio.shield(change.outcome)

@@ -163,12 +163,12 @@ class TopicStats:
 class ScrapeStats:
     """The cost of metrics scrapes."""
 
-    __slots__ = ("busy_ns", "duration_seconds", "longest_slice_ns")
+    __slots__ = ("busy_ns", "duration_seconds", "longest_time_slice_ns")
 
     def __init__(self) -> None:
         self.duration_seconds = Histogram()
         self.busy_ns = 0
-        self.longest_slice_ns = 0  # longest time for which the last scrape blocked the event loop
+        self.longest_time_slice_ns = 0  # longest time for which the last scrape blocked the event loop
 
 
 class DeliveryStats:

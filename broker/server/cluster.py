@@ -14,10 +14,10 @@ from functools import partial
 from typing import Final
 
 from odradek import _platform
-from odradek.broker.cluster.catalog.checkpointer import Checkpointer
 from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
+from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
@@ -69,7 +69,7 @@ logger: Final = logging.getLogger(__name__)
 
 HANDOVER_TIMEOUT_FRACTION: Final = 0.4
 """The part of the shutdown timeout for which a broker keeps serving while its partitions move."""
-HANDOVER_CHECKPOINT_ATTEMPTS: Final = 3
+HANDOVER_OFFLOAD_ATTEMPTS: Final = 3
 HANDOVER_POLL_INTERVAL_S: Final = 0.1
 
 
@@ -124,8 +124,8 @@ class ClusterMode:
         self.remote_reader = create_remote_reader(runtime, storage, context.store, self.remote_stats)
         self.membership = MembershipManager(context.database, context.config.session_timeout_ms, context.tasks)
         self.wal = WriteAheadLog(context)
-        self.checkpointer = Checkpointer(context, self.wal)
-        self.checkpointer.delete_old_segments = maintenance.retention.delete_old_segments
+        self.offloader = Offloader(context, self.wal)
+        self.offloader.delete_old_segments = maintenance.retention.delete_old_segments
         self.hydrator = LogHydrator(context, self._get_spare_bytes)
         self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
         self.store_maintenance = StoreMaintenance(context, runtime.clock, lambda: self.membership.current)
@@ -134,7 +134,7 @@ class ClusterMode:
             context=context,
             membership=self.membership,
             wal=self.wal,
-            checkpointer=self.checkpointer,
+            offloader=self.offloader,
             hydrator=self.hydrator,
             compaction_uploader=self.compaction_uploader,
             store_maintenance=self.store_maintenance,
@@ -199,7 +199,7 @@ class ClusterMode:
             self.context,
             membership=self.membership,
             wal=self.wal,
-            checkpointer=self.checkpointer,
+            offloader=self.offloader,
             remote_stats=self.remote_stats,
             log_dirs=self._storage.logs.dirs,
             on_isolated=self._restart_without_handover,
@@ -324,7 +324,7 @@ class ClusterMode:
             partitions=storage.partitions,
             logs=storage.logs,
             wal=self.wal,
-            checkpointer=self.checkpointer,
+            offloader=self.offloader,
             prepare_log=self.hydrator.prepare_log,
             stop_maintenance=self._maintenance.stop_work_on,
             refresh_metadata=controller.refresh,
@@ -343,7 +343,7 @@ class ClusterMode:
         self.membership.listeners.append(lambda members: controller.on_metadata_end(members.metadata_end_offset))
         storage.stall_monitor.start()
         self.wal.start()
-        self.checkpointer.start()
+        self.offloader.start()
         self.hydrator.start()
         self.compaction_uploader.start()
         self.host.start()
@@ -373,11 +373,11 @@ class ClusterMode:
         await self.leadership.depart()
 
     async def _wait_until_handover_fails(self) -> None:
-        """Wait for the timeout, the end of the lease, or failing checkpoints, which keep partitions unavailable."""
-        max_failure_count = self.checkpointer.failure_count + HANDOVER_CHECKPOINT_ATTEMPTS
+        """Wait for the timeout, the end of the lease, or failing offloads, which keep partitions unavailable."""
+        max_failure_count = self.offloader.failure_count + HANDOVER_OFFLOAD_ATTEMPTS
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.config.shutdown_timeout_ms / 1000 * HANDOVER_TIMEOUT_FRACTION):
-                while self.context.writer.has_lease() and self.checkpointer.failure_count < max_failure_count:  # noqa: ASYNC110
+                while self.context.writer.has_lease() and self.offloader.failure_count < max_failure_count:  # noqa: ASYNC110
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _end_writer(self) -> None:
@@ -387,7 +387,7 @@ class ClusterMode:
         if self._is_hosting:
             self._is_hosting = False
             await self.wal.close()
-            await self.checkpointer.close()
+            await self.offloader.close()
             await self.host.close()
         if hasattr(self, "_controller"):
             await self._controller.close()

@@ -26,7 +26,7 @@ from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.transactions import MarkerWriter, TransactionVerifier, VerifyPartitions
+from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
 from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.usage import Usage, UsageMeter
 from odradek.broker.server.components import RuntimeComponents
@@ -64,7 +64,7 @@ class CoordinatorComponents:
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
         self._partitions = partitions
         self._controller = controller
-        self.marker_writer = MarkerWriter(partitions)
+        self.marker_appender = LocalMarkerAppender(partitions)
         internal_topics = InternalTopicCreator(
             lambda name: name in controller.image.topics_by_name, lambda name: controller.auto_create_topics([name])
         )
@@ -139,7 +139,7 @@ class CoordinatorComponents:
             is_clustered=peers is not None,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
-        self.marker_writer.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
+        self.marker_appender.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
         if peers is not None:
             runtime.scheduler.schedule_periodic(
                 "stale-coordinators", STALE_CHECK_INTERVAL_MS, self._reload_stale_shards
@@ -160,12 +160,12 @@ class CoordinatorComponents:
 
     def _route_markers(self, runtime: RuntimeComponents, peers: PeerClient | None) -> MarkerAppender:
         if peers is None:
-            return self.marker_writer.write_marker
+            return self.marker_appender.write_marker
         from odradek.broker.cluster.peers.transactions import MarkerRouter
 
         return MarkerRouter(
             node_id=runtime.config.node_id,
-            write_locally=self.marker_writer.write_marker,
+            write_locally=self.marker_appender.write_marker,
             peers=peers,
             image=runtime.image,
             tasks=runtime.tasks,

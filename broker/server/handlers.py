@@ -85,7 +85,7 @@ def build_routes(
     produce = ProduceApi(
         partitions, image, LeaderHints(image), executors, coordinators.verifier, internal_topics, runtime.clock
     )
-    checkpoint, marker_writer = maintenance.checkpoints.checkpoint_log_start_offsets, coordinators.marker_writer
+    checkpoint, marker_appender = maintenance.checkpoints.checkpoint_log_start_offsets, coordinators.marker_appender
     write_handlers: tuple[ApiHandler, ...]
     if config.is_clustered:
         from odradek.broker.api import clustered
@@ -93,13 +93,13 @@ def build_routes(
         write_handlers = (
             clustered.ClusteredProduceApi(produce, partitions, image),
             clustered.ClusteredDeleteRecordsApi(partitions, checkpoint, internal_topics),
-            clustered.ClusteredPartitionTransactionsApi(partitions, marker_writer, image, config.node_id),
+            clustered.ClusteredPartitionTransactionsApi(partitions, marker_appender, image, config.node_id),
         )
     else:
         write_handlers = (
             produce,
             DeleteRecordsApi(partitions, checkpoint, internal_topics),
-            PartitionTransactionsApi(partitions, marker_writer),
+            PartitionTransactionsApi(partitions, marker_appender),
         )
     handlers = (
         *write_handlers,

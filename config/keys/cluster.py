@@ -6,6 +6,7 @@ docs/reference/config-no-effect.md.
 
 from __future__ import annotations
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, ListOf, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
@@ -21,7 +22,6 @@ from odradek.config.keys.helpers import (
     STRING,
     broker_key,
 )
-from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key("node.id", INT, 1, Range(0), HIGH, "ID of this node in the cluster."),

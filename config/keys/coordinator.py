@@ -6,9 +6,9 @@ Kafka. They are listed in docs/reference/config-no-effect.md.
 
 from __future__ import annotations
 
+from odradek.config.constants import INT_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
 from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
-from odradek.config.views import INT_MAX
 
 ASSIGNORS_BY_CLASS = {
     "org.apache.kafka.coordinator.group.assignor.UniformAssignor": "uniform",

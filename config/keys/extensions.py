@@ -122,7 +122,7 @@ KEYS: tuple[ConfigKey, ...] = (
         30_000,
         Range(1),
         LOW,
-        "Maximum interval between checkpoints, which move new records from the write-ahead log to the object store.",
+        "Maximum interval between offloads, which move new records from the write-ahead log to the object store.",
     ),
     broker_key(
         "odradek.cluster.checkpoint.bytes",
@@ -130,7 +130,7 @@ KEYS: tuple[ConfigKey, ...] = (
         67_108_864,
         Range(1024),
         LOW,
-        "Size of the write-ahead log that starts a checkpoint. At four times this size, producers wait.",
+        "Size of the write-ahead log that starts an offload. At four times this size, producers wait.",
     ),
     broker_key(
         "odradek.cluster.maintenance.interval.ms",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel
 from odradek.config.keys.helpers import (
     BOOLEAN,
@@ -17,7 +18,6 @@ from odradek.config.keys.helpers import (
     STRING,
     broker_key,
 )
-from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

@@ -6,6 +6,7 @@ Kafka. They are listed in docs/reference/config-no-effect.md.
 
 from __future__ import annotations
 
+from odradek.config.constants import INT_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
 from odradek.config.keys.helpers import (
     CLUSTER_WIDE,
@@ -21,7 +22,6 @@ from odradek.config.keys.helpers import (
     STRING,
     broker_key,
 )
-from odradek.config.views import INT_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

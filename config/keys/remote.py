@@ -6,9 +6,9 @@ Kafka.
 
 from __future__ import annotations
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, NonEmpty, Range
 from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, DOUBLE, INT, LONG, LOW, MEDIUM, STRING, broker_key
-from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel, Synonym
 from odradek.config.keys.helpers import (
     BOOLEAN,
@@ -15,7 +16,6 @@ from odradek.config.keys.helpers import (
     THROTTLED_REPLICAS,
     topic_key,
 )
-from odradek.config.views import LONG_MAX
 
 KEYS: tuple[ConfigKey, ...] = (
     topic_key(

@@ -521,14 +521,14 @@ groups:
           summary: "The write-ahead log of {{ $labels.instance }} is full"
           description: "Produce requests are delayed, and rejected after 10 seconds."
           runbook: docs/how-to/alerts.md#odradekwalfull
-      - alert: OdradekCheckpointsStalled
+      - alert: OdradekOffloadsStalled
         expr: odradek_cluster_checkpoint_age_seconds{job="odradek"} > 300
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has completed no checkpoint for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} has completed no offload for {{ $value | humanizeDuration }}"
           description: "The write-ahead log grows until producers are rejected."
-          runbook: docs/how-to/alerts.md#odradekcheckpointsstalled
+          runbook: docs/how-to/alerts.md#odradekoffloadsstalled
       - alert: OdradekPartitionsNotOpening
         expr: odradek_cluster_partitions{job="odradek", state="opening"} > 0
         for: 5m

@@ -131,7 +131,7 @@ class PartitionResult:
 
     def pre_encode(self, version: int) -> None:
         """Encode a final result without records now, which shortens the step that encodes the whole response."""
-        self.encoded = _ResponseWriter(version).encode_partition(self)
+        self.encoded = _ResponseEncoder(version).encode_partition(self)
 
     def release(self) -> None:
         """Release the records, which will not be sent. Idempotent."""
@@ -229,14 +229,14 @@ def encode_fetch_response(response: FetchResult, version: int, correlation_id: i
         Alternating buffers and regions, in wire order.
     """
     try:
-        return _ResponseWriter(version).write(response, correlation_id)
+        return _ResponseEncoder(version).write(response, correlation_id)
     except BaseException:
         for result in response.partitions:
             result.release()
         raise
 
 
-class _ResponseWriter:
+class _ResponseEncoder:
     __slots__ = ("_chunks", "_fields", "_is_flexible", "_joined_count", "_version")
 
     def __init__(self, version: int) -> None:

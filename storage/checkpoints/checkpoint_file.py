@@ -168,7 +168,7 @@ def write_leader_epochs(
         fs: File system to write to.
         path: Checkpoint file path.
         entries: Ascending (epoch, start offset) pairs.
-        tmp_suffix: Temporary file suffix. Concurrent writers must use different suffixes.
+        tmp_suffix: Temporary file suffix. Concurrent callers must use different suffixes.
         should_commit: Called just before the rename; if it returns False, the write is discarded.
     """
     tmp_path = path + tmp_suffix

@@ -66,7 +66,7 @@ class CleanedTransactionMetadata:
         self._ongoing_committed: set[int] = set()  # producers with non-aborted data since their last marker
         self.retained_aborted_txns: list[
             AbortedTxn
-        ] = []  # entries for the new transaction index; drained by the writer
+        ] = []  # entries for the new transaction index; drained by the builder
 
     def on_batch_read(self, batch: BatchView) -> bool:
         """Track a data batch and return whether its transaction was aborted."""

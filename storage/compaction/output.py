@@ -33,7 +33,7 @@ _MAX_PENDING_BUFFERS: Final = 512
 _MAX_PENDING_BYTES: Final = 1 << 20
 
 
-class CleanedSegmentWriter:
+class CleanedSegmentBuilder:
     """Writes one `.cleaned` segment and its indexes."""
 
     __slots__ = (
@@ -106,7 +106,7 @@ class CleanedSegmentWriter:
             self._copy_end = end
             return
         if buffer is not self._read_buffer:
-            self._write_pending()  # pending slices would otherwise keep old read buffers alive
+            self._write_pending()  # pending views would otherwise keep old read buffers alive
         else:
             self._queue_copy_range()
         self._read_buffer, self._copy_start, self._copy_end = buffer, start, end

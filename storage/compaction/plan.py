@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.compression import CompressionType
 from odradek.storage.compaction.task import CleaningTask, LastRecord, SourceSegment, TxnIndexSource
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
 
-from odradek.config.views import INT_MAX
+from odradek.config.constants import INT_MAX
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
@@ -34,7 +34,7 @@ from odradek.storage.compaction.batch_filter import (
 from odradek.storage.compaction.batches import UNCHANGED, build_empty_batch, rebuild_batch
 from odradek.storage.compaction.legacy import filter_legacy, read_legacy_keys
 from odradek.storage.compaction.offset_map import SLOT_BYTES, OffsetMap
-from odradek.storage.compaction.output import CleanedSegmentWriter, remove_cleaned
+from odradek.storage.compaction.output import CleanedSegmentBuilder, remove_cleaned
 from odradek.storage.compaction.plan import SegmentSizes, group_segments
 from odradek.storage.compaction.source import SourceSegmentReader
 from odradek.storage.compaction.task import (
@@ -306,17 +306,17 @@ class _Cleaner:
     ) -> CleanedGroup:
         task = self._task
         mtime_ms = self._fs.mtime_ms(self._path(group_sources[-1].base_offset, LOG_SUFFIX))
-        writers = [CleanedSegmentWriter(self._fs, task, group_sources[0].base_offset)]
+        builders = [CleanedSegmentBuilder(self._fs, task, group_sources[0].base_offset)]
         try:
             for source in group_sources:
                 retain_legacy_tombstones = (
                     self._fs.mtime_ms(self._path(source.base_offset, LOG_SUFFIX)) > self._legacy_delete_horizon_ms
                 )
-                self._clean_segment(source, batch_filter, transactions, writers, retain_legacy_tombstones)
-            segments = tuple(writer.finish(mtime_ms) for writer in writers)
+                self._clean_segment(source, batch_filter, transactions, builders, retain_legacy_tombstones)
+            segments = tuple(builder.finish(mtime_ms) for builder in builders)
         except BaseException:
-            for writer in writers:
-                writer.discard()
+            for builder in builders:
+                builder.discard()
             raise
         self._fs.sync_dir(task.directory)
         return CleanedGroup(tuple(group_sources), segments)
@@ -336,7 +336,7 @@ class _Cleaner:
         source: SourceSegment,
         batch_filter: BatchFilter,
         transactions: CleanedTransactionMetadata,
-        writers: list[CleanedSegmentWriter],
+        builders: list[CleanedSegmentBuilder],
         retain_legacy_tombstones: bool,
     ) -> None:
         with closing(self._open(source, self._on_copy_bytes_read)) as reader:
@@ -344,14 +344,14 @@ class _Cleaner:
                 decision = batch_filter.check_batch_retention(
                     batch, self._control_type(batch), retain_legacy_tombstones=retain_legacy_tombstones
                 )
-                self._clean_batch(batch, decision, writers)
+                self._clean_batch(batch, decision, builders)
                 if transactions.retained_aborted_txns:
                     for txn in transactions.retained_aborted_txns:
-                        writers[-1].append_aborted_txn(txn)
+                        builders[-1].append_aborted_txn(txn)
                     transactions.retained_aborted_txns.clear()
 
     def _clean_batch(
-        self, batch: BatchView, decision: BatchRetentionResult, writers: list[CleanedSegmentWriter]
+        self, batch: BatchView, decision: BatchRetentionResult, builders: list[CleanedSegmentBuilder]
     ) -> None:
         """Filter one batch and write the retained part."""
         record_count = batch.record_count
@@ -373,15 +373,15 @@ class _Cleaner:
             if not decision.retain_empty:
                 return
             filtered = build_empty_batch(batch.header())
-        writer = writers[-1]
+        builder = builders[-1]
         size = batch.size if filtered is UNCHANGED else len(filtered)
-        if not writer.can_append(size, batch.last_offset):
-            writer = CleanedSegmentWriter(self._fs, self._task, writer.next_base_offset(batch.last_offset))
-            writers.append(writer)
+        if not builder.can_append(size, batch.last_offset):
+            builder = CleanedSegmentBuilder(self._fs, self._task, builder.next_base_offset(batch.last_offset))
+            builders.append(builder)
         if filtered is UNCHANGED:
-            writer.append_unchanged(batch)
+            builder.append_unchanged(batch)
         else:
-            writer.append_rebuilt(BatchView(bytes(filtered)))
+            builder.append_rebuilt(BatchView(bytes(filtered)))
         self._bytes_written += size
 
     def _filter_v2_batch(self, batch: BatchView, decision: BatchRetentionResult) -> bytes | bytearray | None:

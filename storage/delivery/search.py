@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.timestamp_scan import (
     UNLIMITED_STEPS,

@@ -22,7 +22,7 @@ from contextlib import suppress
 from time import gmtime, strftime
 from typing import Final
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.lateness import LatenessScan, ReleasedRange
 from odradek.storage.delivery.search import PendingBatchSearch, PendingSearchResult
@@ -174,7 +174,7 @@ class DeliveryTracker:
         return self._advance(now_ms, cutoff_ms, budget)
 
     def _is_readable(self) -> bool:
-        """Return False if the log is closed, or was restored from a checkpoint and lacks unreleased batches so far."""
+        """Return False if the log is closed, or was restored in cluster mode and lacks unreleased batches so far."""
         return not self._log.is_closed and self.watermark >= self._log.segments.first().base_offset
 
     def _cutoff_ms(self, now_ms: int) -> int:

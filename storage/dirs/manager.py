@@ -44,7 +44,7 @@ from odradek.storage.dirs.reconciliation import (
     resolve_duplicate_logs,
     resolve_meta_properties,
 )
-from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpointWriter
+from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpoints
 from odradek.storage.dirs.renames import LogRenamer
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
@@ -84,12 +84,12 @@ class LogManager:
     """
 
     __slots__ = (
-        "_checkpoint_writer",
         "_clock",
         "_dir_selector",
         "_fs",
         "_future_log_manager",
         "_log_factory",
+        "_offset_checkpoints",
         "_reconciler",
         "_registry",
         "_renamer",
@@ -143,7 +143,7 @@ class LogManager:
         self._future_log_manager = FutureLogManager(fs, self._registry, self._log_factory, self._renamer)
         self._dir_selector = LogDirSelector(self._registry)
         self._reconciler = LogReconciler(self._registry, self._renamer, self._future_log_manager)
-        self._checkpoint_writer = OffsetCheckpointWriter(self._registry)
+        self._offset_checkpoints = OffsetCheckpoints(self._registry)
         self.loaders: list[LogDirLoader] = []  # set by begin_loading
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
@@ -719,7 +719,7 @@ class LogManager:
                 paths_by_dir.setdefault(log_dir.path, (log_dir, []))[1].append(path)
         return [(log_dir, partial(unlink_files, self._fs, paths)) for log_dir, paths in paths_by_dir.values()]
 
-    # --- checkpoints: see OffsetCheckpointWriter for threading and errors ---
+    # --- checkpoints: see OffsetCheckpoints for threading and errors ---
 
     def checkpoint_recovery_points(self, only: LogDir | None = None) -> None:
         """Checkpoint the recovery points. All data below them is already flushed.
@@ -727,7 +727,7 @@ class LogManager:
         Args:
             only: The directory to write, or None for all.
         """
-        self._checkpoint_writer.write_recovery_points(only)
+        self._offset_checkpoints.write_recovery_points(only)
 
     def checkpoint_high_watermarks(self, only: LogDir | None = None) -> None:
         """Checkpoint the high watermarks.
@@ -735,7 +735,7 @@ class LogManager:
         Args:
             only: The directory to write, or None for all.
         """
-        self._checkpoint_writer.write_high_watermarks(only)
+        self._offset_checkpoints.write_high_watermarks(only)
 
     def checkpoint_log_start_offsets(self, only: LogDir | None = None) -> None:
         """Checkpoint the log start offsets that cannot be derived from segment file names.
@@ -743,7 +743,7 @@ class LogManager:
         Args:
             only: The directory to write, or None for all.
         """
-        self._checkpoint_writer.write_log_start_offsets(only)
+        self._offset_checkpoints.write_log_start_offsets(only)
 
     def checkpoint_cleaner_offsets(self, only: LogDir | None = None) -> None:
         """Checkpoint the cleaner offsets, dropping the entries of deleted logs.
@@ -751,7 +751,7 @@ class LogManager:
         Args:
             only: The directory to write, or None for all.
         """
-        self._checkpoint_writer.write_cleaner_offsets(only)
+        self._offset_checkpoints.write_cleaner_offsets(only)
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
         """Return a log's first dirty offset, or None if it was never cleaned.

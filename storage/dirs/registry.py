@@ -1,7 +1,7 @@
 """The registry of logs and their directories, shared by the components of LogManager.
 
 A partition has at most one current log, which serves clients, and one future log in another directory. The logs of a
-failed directory are removed from the registry. OffsetCheckpointWriter persists the offsets of all registered logs.
+failed directory are removed from the registry. OffsetCheckpoints persists the offsets of all registered logs.
 """
 
 from __future__ import annotations
@@ -226,7 +226,7 @@ class LogRegistry:
                 self.handle_log_dir_failure(log_dir, failure)
 
 
-class OffsetCheckpointWriter:
+class OffsetCheckpoints:
     """Writes the offset checkpoint files of one or all online directories, for current and future logs.
 
     A removed log's entry disappears with the next write. If a directory holds both logs of a partition, the current log

@@ -1,4 +1,4 @@
-"""The serialized partition state in a cluster checkpoint, from which a new leader restores the log.
+"""The serialized partition state that cluster mode offloads, from which a new leader restores the log.
 
 Layout, big-endian: CRC-32C u32 of the rest, version i16 = 0, end offset i64, cleaner offset i64, delivery watermark
 i64, epoch count i32, producer count i32; the leader epochs (epoch i32, start offset i64); then the producers, each
@@ -106,13 +106,13 @@ def decode_state(data: bytes) -> StoredState:
 
 
 def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log_start_offset: int) -> None:
-    """Make a new, empty log continue at a checkpoint. Creates a few files, but fsyncs nothing.
+    """Make a new, empty log continue at an offloaded offset. Creates a few files, but fsyncs nothing.
 
     Args:
         log: The log, which no other thread may be using.
-        stored: The state at the checkpoint.
-        remote: The segments below the checkpoint.
-        log_start_offset: At most the checkpoint's offset.
+        stored: The state at the offloaded offset.
+        remote: The segments below the offloaded offset.
+        log_start_offset: At most the offloaded offset.
 
     Raises:
         StorageFailure: A file operation failed.
@@ -135,7 +135,7 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
     state.saved_delivery_watermark = max(stored.delivery_watermark, log_start_offset)
     if state.delivery is not None:
         state.delivery.reset_to(state.saved_delivery_watermark)
-    log.on_checkpointed(offset, get_progress(log))
+    log.on_offloaded(offset, get_progress(log))
 
 
 def _start_at(state: LogState, offset: int) -> None:

@@ -47,7 +47,7 @@ class DirectWritePlan:
         self._write.release()
 
 
-class LogDirectWriter:
+class LogDirectWrites:
     """Creates the direct writes of one log and applies their results.
 
     Not thread-safe; use it on the event loop thread.

@@ -24,12 +24,12 @@ import os.path
 from collections.abc import Callable
 from contextlib import suppress
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
 from odradek.storage.checkpoints.flush_state import FlushedOffset, remove_roll_markers, write_flushed_offset
 from odradek.storage.env.fs import File
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.direct_writes import LogDirectWriter
+from odradek.storage.log.direct_writes import LogDirectWrites
 from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.names import PARTITION_METADATA
@@ -380,7 +380,7 @@ class LogDurability:
     def flush(self) -> None:
         """Plan, run and complete a flush synchronously. Raises StorageFailure on an I/O error."""
         state = self._state
-        LogDirectWriter(state).drain()
+        LogDirectWrites(state).drain()
         plan = self.plan_flush()
         if plan is None:
             return

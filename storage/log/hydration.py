@@ -1,7 +1,7 @@
 """Hydration: putting downloaded remote segments in front of a log's local segments (cluster mode).
 
 The log grows backwards, one local segment at a time, so that it is contiguous at all times. Nothing is fsynced, because
-the log is a cache. Producer state and leader epochs come from the checkpoint and are not affected.
+the log is a cache. Producer state and leader epochs come from the offloaded state and are not affected.
 """
 
 from __future__ import annotations

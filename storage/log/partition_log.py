@@ -27,12 +27,12 @@ from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange
 from odradek.storage.log.append import AppendResult, LogAppender, roll
 from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
-from odradek.storage.log.direct_writes import LogDirectWriter
+from odradek.storage.log.direct_writes import LogDirectWrites
 from odradek.storage.log.durability import LogDurability
 from odradek.storage.log.integrity import SegmentCheck, ensure_trusted
 from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
 from odradek.storage.log.page_cache import PageCacheBudget
-from odradek.storage.log.reader import EMPTY_SLICE, FetchSlice, LogReader
+from odradek.storage.log.reader import EMPTY_FETCH_DATA, FetchDataInfo, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
 from odradek.storage.log.state import LogState
 from odradek.storage.log.tiering import attach_remote_log, find_remote_retention_start
@@ -88,7 +88,7 @@ class PartitionLog:
         self._appender = LogAppender(state)
         self._reader = LogReader(state)
         self.durability = LogDurability(state)
-        self.direct_writes = LogDirectWriter(state)
+        self.direct_writes = LogDirectWrites(state)
         self.transactions = LogTransactions(state, self._reader)
 
     @classmethod
@@ -271,14 +271,14 @@ class PartitionLog:
         """
         attach_remote_log(self._state, remote)
 
-    def on_checkpointed(self, offset: int, progress: tuple[int, int]) -> None:
-        """Allow local retention and compaction below a checkpoint. Only for cluster mode.
+    def on_offloaded(self, offset: int, progress: tuple[int, int]) -> None:
+        """Allow local retention and compaction below the offloaded offset. Only for cluster mode.
 
         Args:
             offset: The offset below which the attached remote segments have all retained records.
-            progress: The result of `cluster_state.get_progress` that the checkpoint contains.
+            progress: The result of `cluster_state.get_progress` that the offloaded state contains.
         """
-        self._state.checkpoint_offset, self._state.checkpoint_progress = offset, progress
+        self._state.offloaded_offset, self._state.offloaded_progress = offset, progress
 
     def remote_retention_start_offset(self, now_ms: int) -> int:
         """Decide which remote segments breach retention.ms or retention.bytes, without I/O or changing the log.
@@ -429,7 +429,7 @@ class PartitionLog:
         offsets.update_last_stable_offset(producers.first_unstable_offset)
         return True
 
-    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchSlice:
+    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchDataInfo:
         """Locate complete batches in one segment without reading them.
 
         May block on index pages and batch headers.
@@ -442,7 +442,7 @@ class PartitionLog:
             min_one_batch: Whether to return the first batch even if it exceeds `max_bytes`.
 
         Returns:
-            A possibly empty slice. The caller must release its region.
+            A possibly empty result. The caller must release its region.
 
         Raises:
             OffsetOutOfRange: start_offset is outside [log_start_offset, log_end_offset].
@@ -463,7 +463,7 @@ class PartitionLog:
                 raise CorruptRecord(f"cannot read {self.path}: {corruption}") from corruption
         suspect.is_trusted = False
         if not ensure_trusted(self._state, [suspect]):
-            return EMPTY_SLICE
+            return EMPTY_FETCH_DATA
         return self.read(start_offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
 
     def damaged_ranges(self) -> list[tuple[str, DamagedRange]]:

@@ -20,10 +20,10 @@ from odradek.storage.segment.segment import LogSegment
 from odradek.storage.segment.txn_index import AbortedTxn
 
 
-class FetchSlice:
-    """Complete batches from one segment. An empty slice has region None and size 0.
+class FetchDataInfo:
+    """Complete batches from one segment. An empty result has region None and size 0.
 
-    The caller must release the region. `is_size_limited` is True if the slice is not empty and the segment has more
+    The caller must release the region. `is_size_limited` is True if the result is not empty and the segment has more
     readable bytes than the size limit.
     """
 
@@ -36,7 +36,7 @@ class FetchSlice:
         self.is_size_limited = is_size_limited
 
 
-EMPTY_SLICE: Final = FetchSlice(None, 0, -1, False)
+EMPTY_FETCH_DATA: Final = FetchDataInfo(None, 0, -1, False)
 
 
 class LogReader:
@@ -49,7 +49,7 @@ class LogReader:
         self._position_cache = state.position_cache
         self._cached_end_offset = -1  # lets repeated reads at the end of an idle log skip the cache update
 
-    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchSlice:
+    def read(self, start_offset: int, *, max_bytes: int, max_offset: int, min_one_batch: bool) -> FetchDataInfo:
         """Locate complete batches without reading them. See `PartitionLog.read`."""
         state = self._state
         if state.is_closed:
@@ -63,7 +63,7 @@ class LogReader:
                 self._cached_end_offset = log_end_offset
                 active = state.segments.active
                 state.cache_position(log_end_offset, active, active.log.size)
-            return EMPTY_SLICE
+            return EMPTY_FETCH_DATA
         location = self._position_cache.get(start_offset)
         if location is None and state.position_cache_size < MAX_POSITION_CACHE_SIZE:
             state.position_cache_size += 1
@@ -71,7 +71,7 @@ class LogReader:
             state.ensure_local(start_offset)
             location = self._locate(start_offset)
             if location is None:
-                return EMPTY_SLICE
+                return EMPTY_FETCH_DATA
         segment, position = location
         end_position = segment.log.size if max_offset >= log_end_offset else self._max_position(segment, max_offset)
         if segment.log.holes:
@@ -80,10 +80,10 @@ class LogReader:
         if is_size_limited:
             end_position = self._apply_size_limit(segment, position, end_position, max_bytes, min_one_batch)
         if end_position <= position:
-            return EMPTY_SLICE
+            return EMPTY_FETCH_DATA
         self._cache_end_position(segment, end_position, log_end_offset)
         region = segment.log.region(position, end_position)
-        return FetchSlice(region, end_position - position, segment.base_offset, is_size_limited)
+        return FetchDataInfo(region, end_position - position, segment.base_offset, is_size_limited)
 
     def _locate(self, offset: int) -> tuple[LogSegment, int] | None:
         """Locate the first batch that ends at or above `offset` and cache the result."""
@@ -145,23 +145,23 @@ class LogReader:
 
     # --- transactions ---
 
-    def aborted_transactions_for_fetch(self, start_offset: int, fetch_slice: FetchSlice) -> list[tuple[int, int]]:
-        """Return (producer ID, first offset) of each aborted transaction that overlaps a slice.
+    def aborted_transactions_for_fetch(self, start_offset: int, fetch_data: FetchDataInfo) -> list[tuple[int, int]]:
+        """Return (producer ID, first offset) of each aborted transaction that overlaps the result of a read.
 
-        Finding the slice's end offset can cost a read, so it is skipped if no transaction can be aborted.
+        Finding the result's end offset can cost a read, so it is skipped if no transaction can be aborted.
         """
         segments, had_transactions = self._state.segments, self._state.stats.had_transactions
-        if fetch_slice.region is None or not any(
+        if fetch_data.region is None or not any(
             candidate.txn_index.size or (had_transactions and not candidate.is_trusted)
             for candidate in segments.from_offset(start_offset)
         ):
             return []
-        segment = segments.floor(fetch_slice.segment_base_offset)
-        assert segment is not None, fetch_slice
-        end_position = fetch_slice.region.position + fetch_slice.size
+        segment = segments.floor(fetch_data.segment_base_offset)
+        assert segment is not None, fetch_data
+        end_position = fetch_data.region.position + fetch_data.size
         if (segments.floor(start_offset) or segment).damage or segment.damage:
             # A consumer that does not receive an abort marker would also drop the producer's next transaction.
-            start_offset = max(start_offset, segment.log.base_offset_at(fetch_slice.region.position))
+            start_offset = max(start_offset, segment.log.base_offset_at(fetch_data.region.position))
         if end_position < segment.log.size and not _is_hole(segment, end_position):
             upper_bound = segment.log.base_offset_at(end_position)
         else:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.errors import SPACE_ERRNOS, CorruptRecord, NoSpaceForRecovery

@@ -334,8 +334,8 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
 
 
 def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
-    """Select checkpointed segments of a cache. One that needs all its records loses only deleted ones."""
-    config, end_offset = with_local_retention(state.config), min(state.consumable_end_offset, state.checkpoint_offset)
+    """Select offloaded segments of a cache. One that needs all its records loses only deleted ones."""
+    config, end_offset = with_local_retention(state.config), min(state.consumable_end_offset, state.offloaded_offset)
     if state.needs_all_records:
         config = replace(config, retention_ms=-1, retention_bytes=-1)
     elif find_disk(state.fs, state.path).is_low:

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.first_flushes import FirstFlushJournal
 from odradek.storage.checkpoints.flush_state import remove_roll_markers
 from odradek.storage.delivery.watermark import DeliveryTracker
@@ -38,8 +39,6 @@ class LogState(LocalLog):
     """The internal state of a `PartitionLog`: its segments plus producer, leader epoch, delivery and flush state."""
 
     __slots__ = (
-        "checkpoint_offset",
-        "checkpoint_progress",
         "checkpointed_log_start_offset",
         "clock",
         "deletions",
@@ -51,6 +50,8 @@ class LogState(LocalLog):
         "is_topic_id_unsynced",
         "last_flush_ms",
         "may_have_been_compacted",
+        "offloaded_offset",
+        "offloaded_progress",
         "on_rolled",
         "on_truncated",
         "on_writeback_due",
@@ -116,9 +117,9 @@ class LogState(LocalLog):
         self.recopy_from_offset: int | None = None
         self.pending_deletion_offsets: tuple[int, ...] = ()  # first base offset of each unfinished SegmentDeletion
         self.remote: RemoteLog | None = None  # set by PartitionLog.attach_remote_log
-        # Cluster mode only; see PartitionLog.on_checkpointed.
-        self.checkpoint_offset = 0
-        self.checkpoint_progress = (0, 0)
+        # Cluster mode only; see PartitionLog.on_offloaded.
+        self.offloaded_offset = 0
+        self.offloaded_progress = (0, 0)
         self.outdated_offsets = range(0)  # compacted here, but not yet in the remote tier; see cluster.compaction
         self.checkpointed_log_start_offset = 0  # set by loading and by the thread that writes the checkpoint
         self.producers = producers  # written by appends, recovery and truncation
@@ -135,13 +136,13 @@ class LogState(LocalLog):
         return self.config.is_compact or self.tp.topic in COORDINATOR_TOPICS
 
     def cleanable_end_offset(self) -> int:
-        """Limit the compaction of a cache to the checkpointed records, and to times when it mirrors the remote tier."""
+        """Limit the compaction of a cache to the offloaded records, and to times when it mirrors the remote tier."""
         offsets = self.offsets
         if not self.config.is_cache:
             return offsets.last_stable_offset
         if self.local_log_start_offset > offsets.log_start_offset or self.outdated_offsets:
             return offsets.log_start_offset
-        return min(offsets.last_stable_offset, self.checkpoint_offset)
+        return min(offsets.last_stable_offset, self.offloaded_offset)
 
     def ensure_local(self, offset: int) -> None:
         """Raise OffsetInRemoteTier if a tiered log's local segments start above `offset`."""

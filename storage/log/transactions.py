@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from odradek.storage.errors import TooManyProducers
-from odradek.storage.log.reader import FetchSlice, LogReader
+from odradek.storage.log.reader import FetchDataInfo, LogReader
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
 from odradek.storage.segment.txn_index import AbortedTxn
@@ -94,12 +94,12 @@ class LogTransactions:
 
     # --- reading ---
 
-    def collect_aborted_for_fetch(self, start_offset: int, fetch_slice: FetchSlice) -> list[tuple[int, int]]:
+    def collect_aborted_for_fetch(self, start_offset: int, fetch_data: FetchDataInfo) -> list[tuple[int, int]]:
         """Find the aborted transactions that overlap the result of a read.
 
         Args:
             start_offset: The fetch offset of the read.
-            fetch_slice: The result of the read.
+            fetch_data: The result of the read.
 
         Returns:
             (producer ID, first offset) pairs in offset order.
@@ -110,7 +110,7 @@ class LogTransactions:
         """
         return self._state.with_storage_errors(
             "read aborted transactions of",
-            lambda: self._reader.aborted_transactions_for_fetch(start_offset, fetch_slice),
+            lambda: self._reader.aborted_transactions_for_fetch(start_offset, fetch_data),
         )
 
     def complete_remote_aborted(
@@ -135,7 +135,7 @@ class LogTransactions:
             return indexed
         later = [
             *state.remote.find_spanning_aborts(start_offset, upper_bound),
-            *self.collect_aborted_txns(state.checkpoint_offset, upper_bound),
+            *self.collect_aborted_txns(state.offloaded_offset, upper_bound),
         ]
         return sorted({*indexed, *[(txn.producer_id, txn.first_offset) for txn in later]}, key=lambda txn: txn[1])
 

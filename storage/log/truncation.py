@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from odradek.storage.checkpoints.flush_state import FlushedOffset, write_flushed_offset
 from odradek.storage.log.append import roll
-from odradek.storage.log.direct_writes import LogDirectWriter
+from odradek.storage.log.direct_writes import LogDirectWrites
 from odradek.storage.log.producer_replay import rebuild_producer_state
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import decode_snapshot, delete_snapshots_before, snapshot_path, take_snapshot
@@ -38,7 +38,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
     # With scheduled delivery, consumers may read up to the delivery watermark. Lower it first, so that it cannot stay
     # above the log end offset if a later step fails.
     state.truncate_delivery_state(offset)
-    LogDirectWriter(state).drain()
+    LogDirectWrites(state).drain()
     # Before any batch is removed, or recovery would report it as lost.
     _record_truncation(state, min(offsets.recovery_point, state.segments.from_offset(offset)[0].base_offset))
     later_segments = [segment for segment in state.segments if segment.base_offset > offset]

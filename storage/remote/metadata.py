@@ -77,7 +77,7 @@ class RemoteLog:
         self.highest_offset = max(self.end_offset - 1, NO_OFFSET)
         """The last offset of the newest segment. As in Kafka, it is kept when all segments are removed."""
         self.cleaner_offset = 0
-        """The offset below which the segments have been compacted. Used in cluster mode, and stored by checkpoints."""
+        """The offset below which the segments have been compacted. Used in cluster mode, and stored by offloads."""
         self._spanning_aborts = [
             txn
             for segment in self._segments

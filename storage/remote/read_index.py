@@ -56,7 +56,7 @@ class ReadIndex(NamedTuple):
     aborted_txns: bytes
     """Entries of a `.txnindex`, in the order of their markers; see `txn_index.decode_aborted_txns`."""
     locations: tuple[ChunkLocation, ...] = ()
-    """One per chunk for a linked slice of cluster mode, and otherwise empty."""
+    """One per chunk for a linked segment of cluster mode, and otherwise empty."""
 
 
 def encode_read_index(segment_id: bytes, index: ReadIndex) -> bytes:

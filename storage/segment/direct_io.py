@@ -67,22 +67,22 @@ class TailCache:
         """Return whether all of [position, end) is cached."""
         return self.start <= position and end <= self.end
 
-    def slices(self, position: int, end: int) -> list[memoryview]:
+    def views(self, position: int, end: int) -> list[memoryview]:
         """Return bytes [position, end) as memory views, without copying."""
         assert self.covers(position, end), (position, end, self)
-        slices = []
+        views = []
         index = bisect_right(self._chunk_positions, position, self._oldest_slot) - 1
         while position < end:
             chunk, start = self._chunks[index], self._chunk_positions[index]
             view = memoryview(chunk)[position - start : end - start]
-            slices.append(view)
+            views.append(view)
             position += len(view)
             index += 1
-        return slices
+        return views
 
     def read(self, position: int, end: int) -> bytes:
         """Return the bytes [position, end)."""
-        return b"".join(self.slices(position, end))
+        return b"".join(self.views(position, end))
 
     def truncate(self, size: int) -> None:
         """Discard the cached bytes from file position `size` on."""
@@ -133,7 +133,7 @@ class DirectWrite:
         self._position = appender.written_bytes - len(appender.partial_block)
         self._buffers: list[Buffer] = [
             appender.partial_block,
-            *cache.slices(appender.written_bytes, end),
+            *cache.views(appender.written_bytes, end),
             bytes(-end % block_bytes),
         ]
         block_start = end - end % block_bytes

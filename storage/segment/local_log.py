@@ -194,7 +194,7 @@ class LocalLog:
         self.is_closed = False  # set by PartitionLog on close, deletion or log directory failure
         # Lets background reads detect a truncation, after which an offset may refer to a different record.
         self.truncation_count = 0
-        self.write_queue = WriteQueue()  # modified by direct I/O appends and LogDirectWriter
+        self.write_queue = WriteQueue()  # modified by direct I/O appends and LogDirectWrites
         self.segments = segments  # written by the loader, roll, truncation and retention
         self.offsets = LogOffsets(0, 0, 0, 0)  # Set by the loader.
         # Maps an offset to the (segment, position) of the first batch that ends at or above that offset. Reads fill the

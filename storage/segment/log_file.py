@@ -88,7 +88,7 @@ class WriteQueue:
     def __init__(self) -> None:
         self.is_deferred = False  # if false, every append is written synchronously
         self.files: list[LogFile] = []  # usually empty; files add and remove themselves
-        self.written_end_offset = 0  # meaningful only while files is not empty; updated by LogDirectWriter
+        self.written_end_offset = 0  # meaningful only while files is not empty; updated by LogDirectWrites
 
 
 class AppendTarget(Protocol):
@@ -122,7 +122,7 @@ class LogFile:
         "path",
         "preallocation",
         "size",
-        "writer",
+        "target",
     )
 
     def __init__(
@@ -141,7 +141,7 @@ class LogFile:
         self.size = size  # logical end; written by append and truncate
         self.preallocation = preallocation  # replaced by set_preallocation
         self.file: File | None = None  # open while in use
-        self.writer: AppendTarget | None = None  # the file for buffered I/O, or self for direct I/O
+        self.target: AppendTarget | None = None  # the file for buffered I/O, or self for direct I/O
         self.direct_appender: DirectAppender | None = None  # set while direct I/O is in use
         self._has_reserved_space = False  # whether `trim` has preallocated space to free
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
@@ -173,14 +173,14 @@ class LogFile:
     def append(self, data: Buffer) -> int:
         """Append `data` and return its start position. On failure the logical size is unchanged."""
         position = self.size
-        (self.writer or self.open_writer()).write_at(data, position)
+        (self.target or self.open_target()).write_at(data, position)
         self.size = position + len(data)
         return position
 
-    def open_writer(self) -> AppendTarget:
-        """Choose direct or buffered I/O for the following appends and return the writer. May raise OSError."""
+    def open_target(self) -> AppendTarget:
+        """Choose direct or buffered I/O for the following appends and return the target. May raise OSError."""
         file = self.open()
-        self.writer = file
+        self.target = file
         if self.preallocation is not None:
             self._has_reserved_space = True
             reserve_bytes, cache_bytes = self.preallocation
@@ -189,12 +189,12 @@ class LogFile:
                 self.direct_appender = DirectAppender(
                     file, direct_file, self.size, reserve_bytes=reserve_bytes, cache_bytes=cache_bytes
                 )
-                self.writer = self
+                self.target = self
                 if self.open_segment_handle is not None:
                     self.open_segment_handle.on_opened()
             else:
                 try_reserve(file, reserve_bytes)
-        return self.writer
+        return self.target
 
     def _open_direct(self) -> DirectFile | None:
         try:
@@ -255,7 +255,7 @@ class LogFile:
             if not self.direct_appender.has_unwritten:
                 self._dequeue()
         elif not was_preallocated:
-            self.writer = None
+            self.target = None
 
     def trim(self) -> None:
         """Truncate a preallocated file to its logical size and stop direct I/O.
@@ -274,7 +274,7 @@ class LogFile:
     def _stop_direct_io(self) -> None:
         if self.direct_appender is not None:
             self.direct_appender.close()
-        self.direct_appender = self.writer = None
+        self.direct_appender = self.target = None
         self._has_reserved_space = False
         self._dequeue()
 
@@ -480,7 +480,7 @@ class LogFile:
         if self.direct_appender is not None:
             self.direct_appender.close()
             self._dequeue()
-        self.direct_appender = self.writer = None
+        self.direct_appender = self.target = None
         if self.file is not None:
             self.file.close()
             self.file = None

@@ -21,7 +21,8 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import Buffer, File, FileSystem
@@ -372,7 +373,7 @@ class LogSegment:
         """
         log = self.log
         position = log.size
-        (log.writer or log.open_writer()).write_at(batch, position)
+        (log.target or log.open_target()).write_at(batch, position)
         log.size = position + size
         if max_timestamp > self.largest_timestamp:
             self.largest_timestamp = max_timestamp

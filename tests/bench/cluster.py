@@ -4,7 +4,7 @@ Kafka runs with replication factor 3, min.insync.replicas=2 and acks=all, both w
 config flush.messages=1. All processes share this machine and the file system of TMPDIR, which needs 30 GiB of space.
 PostgreSQL syncs every commit; SeaweedFS does not sync.
 
-Kafka is warmed up until its JIT compilers are quiet. Odradek's throughput includes the time to checkpoint what a turn
+Kafka is warmed up until its JIT compilers are quiet. Odradek's throughput includes the time to offload what a turn
 has left in the write-ahead log.
 
 The compared sides take turns, and a row shows their medians. Rows are printed as they are measured. A failed
@@ -65,7 +65,7 @@ LOAD_CONNECTIONS = 4
 INLINE_BUDGET_KEY = "odradek.cluster.wal.inline.bytes.per.second"
 INLINE_BUDGETS = {"inline": str(1 << 40), "object": "0"}
 LOAD_TURNS = {"inline": 2, "object": 3}
-"""In multiples of --seconds, so that a turn spans several checkpoints."""
+"""In multiples of --seconds, so that a turn spans several offloads."""
 MOVE_TARGET = "2 s at most, aim 0.5 s"
 TIMEOUT_S = 90
 
@@ -181,8 +181,8 @@ def read_metrics(*brokers: BrokerProcess) -> Counter[str]:
         "commits": "odradek_cluster_wal_commit_seconds_count",
         "commit_s": "odradek_cluster_wal_commit_seconds_sum",
         "bytes": "odradek_cluster_wal_committed_bytes_total",
-        "checkpoints": "odradek_cluster_checkpoint_seconds_count",
-        "checkpoint_s": "odradek_cluster_checkpoint_seconds_sum",
+        "offloads": "odradek_cluster_checkpoint_seconds_count",
+        "offload_s": "odradek_cluster_checkpoint_seconds_sum",
         "wal_bytes": "odradek_cluster_wal_size_bytes",
     }
     counts: Counter[str] = Counter()
@@ -508,17 +508,17 @@ def create_load(
     return start_load(testbed.directory, {f"{name}-{n}": brokers[n] for n in NODE_IDS}, LOAD_PARTITIONS)
 
 
-def wait_for_checkpoints(cluster: Cluster) -> float:
-    """Wait until the WALs are empty, and return the seconds in which a checkpoint was running."""
+def wait_for_offloads(cluster: Cluster) -> float:
+    """Wait until the WALs are empty, and return the seconds in which an offload was running."""
     covered_until, intervals = time.monotonic(), []
-    totals = {node_id: read_metrics(broker)["checkpoint_s"] for node_id, broker in cluster.brokers.items()}
+    totals = {node_id: read_metrics(broker)["offload_s"] for node_id, broker in cluster.brokers.items()}
 
     def is_empty() -> bool:
         for node_id in list(totals):
             metrics, now = read_metrics(cluster[node_id]), time.monotonic()
-            intervals.append((now - (metrics["checkpoint_s"] - totals.pop(node_id)), now))
+            intervals.append((now - (metrics["offload_s"] - totals.pop(node_id)), now))
             if metrics["wal_bytes"]:
-                totals[node_id] = metrics["checkpoint_s"]
+                totals[node_id] = metrics["offload_s"]
         return not totals
 
     eventually(is_empty, timeout_s=TIMEOUT_S, interval_s=0.25)
@@ -541,10 +541,10 @@ def run_throughput(testbed: Testbed) -> None:
         before = testbed.count(clusters[mode])
         megabytes, elapsed_s = load(LOAD_TURNS[mode] * seconds)
         rates[f"{mode} burst"].append(megabytes / elapsed_s)
-        checkpoint_s = wait_for_checkpoints(clusters[mode])
+        offload_s = wait_for_offloads(clusters[mode])
         used[mode] += testbed.count(clusters[mode]) - before
         used[mode]["load_s"] += elapsed_s
-        return megabytes / (elapsed_s + checkpoint_s)
+        return megabytes / (elapsed_s + offload_s)
 
     def measure_kafka(load: Callable[[float], tuple[float, float]]) -> float:
         megabytes, elapsed_s = load(seconds)
@@ -553,7 +553,7 @@ def run_throughput(testbed: Testbed) -> None:
     with contextlib.ExitStack() as stack:
         for mode, budget in INLINE_BUDGETS.items():
             with testbed.attempt(f"starting the {mode} cluster"):
-                # The short interval checkpoints the rest of a round before the next side runs.
+                # The short interval offloads the rest of a round before the next side runs.
                 properties = {INLINE_BUDGET_KEY: budget, "odradek.cluster.checkpoint.interval.ms": "3000"}
                 clusters[mode] = stack.enter_context(testbed.run_cluster(properties))
                 load = stack.enter_context(create_load(testbed, clusters[mode].brokers, "load"))
@@ -569,7 +569,7 @@ def run_throughput(testbed: Testbed) -> None:
                 load(seconds / 2)
                 sides[side] = functools.partial(measure_kafka, load)
         for cluster in clusters.values():
-            wait_for_checkpoints(cluster)
+            wait_for_offloads(cluster)
         for number in range(testbed.arguments.rounds):
             for side in reversed(sides) if number % 2 else sides:
                 with testbed.attempt(f"throughput of {side}"):
@@ -581,7 +581,7 @@ def run_throughput(testbed: Testbed) -> None:
             for side, target in ((bare, "0.7 at least, aim 0.9"), (FLUSHING_KAFKA, "aim 1.0"), (DEFAULT_KAFKA, "")):
                 print_ratio(f"Throughput, {mode} WAL : {side}", "MB/s", rates[mode], rates[side], target)
             print_ratio(f"Acknowledged in a burst, {mode} WAL : {bare}", "MB/s", rates[f"{mode} burst"], rates[bare])
-            if mode == "inline":  # a checkpoint also uploads each byte, which competes for the same cores here
+            if mode == "inline":  # an offload also uploads each byte, which competes for the same cores here
                 both = [1 / (1 / first + 1 / put) for first, put in zip(rates[bare], rates["bare PUTs"], strict=False)]
                 print_ratio("Throughput, inline WAL : bare commits and then PUTs (computed)", "MB/s", rates[mode], both)
             if not (total := used[mode]):
@@ -596,8 +596,8 @@ def run_throughput(testbed: Testbed) -> None:
                 "WAL PUTs per GB": (total["wal_objects"], megabytes / 1000),
                 "packs per GB": (total["packs"], megabytes / 1000),
                 "pack requests per GB (from their sizes)": (total["pack_requests"], megabytes / 1000),
-                "packs per checkpoint": (total["packs"], total["checkpoints"]),
-                "pack requests per checkpoint": (total["pack_requests"], total["checkpoints"]),
+                "packs per offload": (total["packs"], total["offloads"]),
+                "pack requests per offload": (total["pack_requests"], total["offloads"]),
             }
             print_costs(f"saturated {mode} WAL", costs)
             print_peak(f"saturated {mode} WAL", clusters[mode].brokers, kafka)

@@ -172,11 +172,11 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
         with broker.connect() as client:
             return [str(record.value, "ascii") for record in committed_records(client, unique)]
 
-    slices = (range(first, first + LINES_PER_APPEND) for first in itertools.count(0, LINES_PER_APPEND))
+    ranges = (range(first, first + LINES_PER_APPEND) for first in itertools.count(0, LINES_PER_APPEND))
 
     def append_and_check_progress(count: int) -> bool:
         """Append more lines, usually starting a new transaction, and check the worker's progress."""
-        append(source, next(slices))
+        append(source, next(ranges))
         return len(committed_lines()) >= count
 
     first = start("distributed", config)
@@ -199,9 +199,9 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
         what="lines committed by the second worker",
     )
     broker.kill()
-    append(source, next(slices))
+    append(source, next(ranges))
     broker.start()
-    last = next(slices)
+    last = next(ranges)
     append(source, last)
 
     def is_complete() -> bool:

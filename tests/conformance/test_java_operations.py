@@ -131,7 +131,7 @@ def test_get_offsets_supports_every_time_spec(tools: KafkaTools, shared_broker: 
     assert offsets_at("latest") == offsets_at(-1) == {first: 3, second: 0}
     assert offsets_at("earliest") == offsets_at(-2) == {first: 0, second: 0}
     assert offsets_at("max-timestamp") == offsets_at(-3) == {first: 1}, "an empty partition has no greatest timestamp"
-    if not is_cluster_run():  # there, every topic is tiered, and these offsets move with each checkpoint
+    if not is_cluster_run():  # there, every topic is tiered, and these offsets move with each offload
         assert offsets_at("earliest-local") == offsets_at(-4) == {first: 0, second: 0}
         assert offsets_at("latest-tiered") == offsets_at(-5) == {}
         assert offsets_at("earliest-pending-upload") == offsets_at(-6) == {}

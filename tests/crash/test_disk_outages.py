@@ -65,7 +65,7 @@ def delete_records(client: RawClient, partition: int, offset: int) -> int:
 
 def test_hung_disk_stalls_only_its_own_partitions(harness: DiskFaultHarness) -> None:
     stalled = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "1000"}, count=17, segment_bytes=str(MIB))
-    client, healthy = harness.client, harness.writers_in(harness.good)[0]
+    client, healthy = harness.client, harness.producers_in(harness.good)[0]
     log_dirs.create_in(client, "doomed", harness.bad, harness.good)
     log_dirs.create_in(client, "expiring", harness.bad, harness.good)
     for partition in range(2):
@@ -87,7 +87,10 @@ def test_hung_disk_stalls_only_its_own_partitions(harness: DiskFaultHarness) -> 
     assert client.end_offset(TOPIC, stalled[0].partition) == 17
     assert client.list_offset(TOPIC, 1, stalled[0].partition).error_code == KAFKA_STORAGE_ERROR
     assert [entry.error_code for entry in harness.describe_log_dirs()] == [0, KAFKA_STORAGE_ERROR]
-    assert [delete_records(client, writer.partition, 0) for writer in (healthy, stalled[0])] == [0, KAFKA_STORAGE_ERROR]
+    assert [delete_records(client, producer.partition, 0) for producer in (healthy, stalled[0])] == [
+        0,
+        KAFKA_STORAGE_ERROR,
+    ]
     assert log_dirs.move(client, harness.bad, TOPIC, healthy.partition) == KAFKA_STORAGE_ERROR
     assert harness.metric("odradek_log_dir_stalled") == 1
     for page in ("/healthz", "/"):
@@ -103,14 +106,14 @@ def test_hung_disk_stalls_only_its_own_partitions(harness: DiskFaultHarness) -> 
 
 def test_producers_to_hung_disk_leave_request_memory_for_others(harness: DiskFaultHarness) -> None:
     harness.start({STALL_TIMEOUT: "600000", "queued.max.request.bytes": str(8 * MIB)})
-    partition = harness.writers_in(harness.bad)[0].partition
+    partition = harness.producers_in(harness.bad)[0].partition
     batch = batches.from_values(bytes(1_000_000))
     harness.disk.freeze()
     with connections((harness.broker.host, harness.broker.port), 30) as clients, ThreadPoolExecutor(30) as pool:
         results = [pool.submit(client.produce, TOPIC, batch, partition) for client in clients]
         eventually(lambda: sum(result.done() for result in results) >= 19)  # 9 are queued for the disk, and 2 wait
         assert {result.result().error_code for result in results if result.done()} == {KAFKA_STORAGE_ERROR}
-        harness.writers_in(harness.good)[0].send_many(harness.client, 3, size=1_000_000)
+        harness.producers_in(harness.good)[0].send_many(harness.client, 3, size=1_000_000)
         assert harness.client.end_offset(TOPIC, partition) == 0
         harness.disk.thaw()
         acknowledged = sum(result.result().error_code == 0 for result in results)
@@ -121,19 +124,19 @@ def test_producers_to_hung_disk_leave_request_memory_for_others(harness: DiskFau
 def test_shutdown_with_hung_disk_closes_other_directories(
     harness: DiskFaultHarness, background: dict[str, str]
 ) -> None:
-    writers = harness.start_filled({**background, STALL_TIMEOUT: "1000"}, count=1)
+    producers = harness.start_filled({**background, STALL_TIMEOUT: "1000"}, count=1)
     harness.disk.freeze()
     if background:
-        assert writers[0].send(harness.client) == KAFKA_STORAGE_ERROR
+        assert producers[0].send(harness.client) == KAFKA_STORAGE_ERROR
     harness.repair_and_restart(harness.disk.thaw)
 
 
 @pytest.mark.parametrize("has_metadata", [False, True])
 def test_write_error_on_full_disk_is_recoverable(harness: DiskFaultHarness, has_metadata: bool) -> None:
     properties = {**BUSY_BACKGROUND, "metadata.log.dir": str(harness.bad if has_metadata else harness.good)}
-    writers = harness.start_filled(properties, count=17, segment_bytes=str(MIB))
+    producers = harness.start_filled(properties, count=17, segment_bytes=str(MIB))
     harness.disk.fill()
-    harness.assert_bad_dir_full(writers)
+    harness.assert_bad_dir_full(producers)
     harness.disk.free()
     harness.assert_recovers()
 
@@ -200,9 +203,9 @@ def test_offset_fetches_that_wait_for_hung_disk_do_not_delay_others(harness: Dis
 
 
 def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> None:
-    writer = harness.start_filled(BUSY_BACKGROUND, count=20, segment_bytes=str(MIB))[0]
+    producer = harness.start_filled(BUSY_BACKGROUND, count=20, segment_bytes=str(MIB))[0]
     harness.disk.fill()
-    assert writer.send(harness.client) == KAFKA_STORAGE_ERROR
+    assert producer.send(harness.client) == KAFKA_STORAGE_ERROR
     set_configs(harness.client, TOPIC, retention_bytes="1")
     eventually(lambda: not list(harness.bad.glob(f"{TOPIC}-?/{0:020}.log*")))
     log_dirs.move(harness.client, harness.bad, "new")
@@ -216,15 +219,15 @@ def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> N
 def test_produce_is_rejected_below_free_space_reserve(harness: DiskFaultHarness) -> None:
     harness.start({"odradek.log.dir.min.free.bytes": str(1 << 60), "offsets.topic.num.partitions": "2"})
     eventually(lambda: harness.metric("odradek_log_dir_full") == 2)
-    assert {writer.send(harness.client) for writer in harness.writers.values()} == {KAFKA_STORAGE_ERROR}
+    assert {producer.send(harness.client) for producer in harness.producers.values()} == {KAFKA_STORAGE_ERROR}
     offsets.commit(harness.client, "group", TOPIC, 0)
     harness.client.delete_topic(TOPIC)
 
 
 def test_fsync_without_space_takes_directory_offline(harness: DiskFaultHarness) -> None:
-    writers = harness.start_filled(count=1, flush_messages="1")
+    producers = harness.start_filled(count=1, flush_messages="1")
     harness.disk.fail_syncs()
-    harness.assert_write_takes_dir_offline(writers, "No space left on device")
+    harness.assert_write_takes_dir_offline(producers, "No space left on device")
 
 
 def test_log_creation_does_not_wait_for_stall_detection(harness: DiskFaultHarness) -> None:
@@ -238,7 +241,7 @@ def test_transaction_verification_on_hung_disk_leaves_request_memory_for_others(
     limits = {"queued.max.request.bytes": str(8 * MIB), "transaction.state.log.num.partitions": "1"}
     harness.start({STALL_TIMEOUT: "600000", **limits})
     log_dirs.move(harness.client, harness.bad, "__transaction_state")
-    healthy = harness.writers_in(harness.good)[0]
+    healthy = harness.producers_in(harness.good)[0]
     log_dirs.create_in(harness.client, "txn", harness.good)
     with connections((harness.broker.host, harness.broker.port), 12) as clients, ThreadPoolExecutor(12) as pool:
         producers = [RawProducer(client, f"id-{index}").init() for index, client in enumerate(clients)]
@@ -285,19 +288,19 @@ def test_compaction_commit_waits_for_space(harness: DiskFaultHarness) -> None:
         {**BUSY_BACKGROUND, "log.cleaner.backoff.ms": "50", "metadata.log.dir": str(harness.bad)},
         segment_bytes=str(MIB),
     )
-    writer = harness.writers_in(harness.bad)[0]
-    writer.send_many(harness.client, 18)
+    producer = harness.producers_in(harness.bad)[0]
+    producer.send_many(harness.client, 18)
     set_configs(harness.client, TOPIC, cleanup_policy="compact")
     eventually(lambda: harness.metric("odradek_log_dir_full") == 1)
-    writer.check(harness.client)
-    assert harness.client.list_offset(TOPIC, 1, writer.partition).offset == 0
+    producer.check(harness.client)
+    assert harness.client.list_offset(TOPIC, 1, producer.partition).offset == 0
     harness.disk.free()
     eventually(lambda: not list(harness.bad.glob("*/*.swap")))
     harness.assert_recovers()
 
 
 def test_queued_roll_without_space_blocks_neither_reads_nor_deletion(harness: DiskFaultHarness) -> None:
-    writer = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "1000"}, count=17, segment_bytes=str(MIB))[0]
+    producer = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "1000"}, count=17, segment_bytes=str(MIB))[0]
     client = harness.client
     log_dirs.create_in(client, "doomed", harness.bad, segment_bytes=str(MIB))
     batch = batches.from_values(bytes(600_000))
@@ -306,11 +309,11 @@ def test_queued_roll_without_space_blocks_neither_reads_nor_deletion(harness: Di
     harness.disk.freeze()
     with ThreadPoolExecutor() as pool, connections((harness.broker.host, harness.broker.port), 1) as others:
         pool.submit(others[0].produce, "doomed", batch)
-        assert writer.send(client) == KAFKA_STORAGE_ERROR
+        assert producer.send(client) == KAFKA_STORAGE_ERROR
     harness.disk.exhaust_inodes()
     harness.disk.thaw()
     eventually(lambda: harness.metric("odradek_log_dir_stalled") == 0)
-    writer.check(client)
+    producer.check(client)
 
     set_configs(client, "doomed", retention_ms="1")
     eventually(lambda: client.start_offset("doomed") == 2 and not list(harness.bad.glob(f"doomed-0/{0:020}.log*")))
@@ -331,10 +334,10 @@ def test_coordinator_loads_after_its_log_creation_found_no_space(harness: DiskFa
 
 
 def test_rolls_that_overtook_unwritten_batches_leave_no_offset_gap(harness: DiskFaultHarness) -> None:
-    writer = harness.start_filled(count=1)[0]
+    producer = harness.start_filled(count=1)[0]
     harness.broker.kill()
     for base_offset in (2, 3):
-        (harness.bad / f"{TOPIC}-{writer.partition}/{base_offset:020}.log").touch()
+        (harness.bad / f"{TOPIC}-{producer.partition}/{base_offset:020}.log").touch()
     harness.restart()
 
 
@@ -344,7 +347,7 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
 ) -> None:
     other, moved = harness.start_filled({**BUSY_BACKGROUND, STALL_TIMEOUT: "600000"}, count=1)
     client, destination = harness.client, harness.good if is_source else harness.bad
-    moved = moved if is_source else harness.writers_in(harness.good)[0]
+    moved = moved if is_source else harness.producers_in(harness.good)[0]
     log_dirs.create_in(client, "doomed", harness.bad)
     harness.disk.fail_renames(f"/{TOPIC}-{moved.partition}" if is_source else "-future", delay_s=2 * MAX_WAIT_S)
     assert log_dirs.move(client, destination, TOPIC, moved.partition) == 0
@@ -366,16 +369,16 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
 def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
     harness: DiskFaultHarness, path: str
 ) -> None:
-    writers = harness.start_filled(count=2)
+    producers = harness.start_filled(count=2)
     harness.client.close()
     harness.broker.stop() if path == CLEAN_SHUTDOWN_FILE else harness.broker.kill()
     harness.disk.freeze_at(path)
     harness.broker.properties[STARTUP_TIMEOUT] = "500"
     harness.broker.start()
     harness.connect()
-    harness.assert_bad_dir_offline(writers, "not responding", NOT_LEADER_OR_FOLLOWER)
+    harness.assert_bad_dir_offline(producers, "not responding", NOT_LEADER_OR_FOLLOWER)
     assert f"{harness.bad} is offline" in harness.broker.http_get("/healthz")
-    assert len(harness.writers_in(harness.good)) == 2
+    assert len(harness.producers_in(harness.good)) == 2
     harness.client.close()
     assert harness.broker.stop() == 0
     assert (harness.good / CLEAN_SHUTDOWN_FILE).exists()

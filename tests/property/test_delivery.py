@@ -18,7 +18,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.storage.delivery import watermark
 from odradek.storage.delivery.search import PendingBatchSearch

@@ -31,7 +31,7 @@ PRODUCTION_PROPERTIES = {
     "min.insync.replicas": "2",
     "odradek.cluster.checkpoint.interval.ms": "2000",
 }
-"""The usual settings of a Kafka cluster. Frequent checkpoints make failovers use both the WAL and the object store."""
+"""The usual settings of a Kafka cluster. Frequent offloads make failovers use both the WAL and the object store."""
 
 
 class Cluster:

@@ -29,7 +29,7 @@ def fake_cluster_monitor(node_id: int = 1) -> Any:
         "wal": _Idle(capacity=_Idle()),
         "store_maintenance": _Idle(retention=_Idle(), merger=_Idle(), collector=_Idle()),
         "host": _Idle(count_by_state=lambda: {"serving": 1}),
-        **{name: _Idle() for name in ("checkpointer", "hydrator", "compaction_uploader", "leadership")},
+        **{name: _Idle() for name in ("offloader", "hydrator", "compaction_uploader", "leadership")},
     }
     peer_offsets.client = cast(Any, _Idle())
     return ClusterMonitor(peer_offsets=peer_offsets, **components)

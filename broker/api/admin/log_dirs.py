@@ -35,7 +35,7 @@ from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode

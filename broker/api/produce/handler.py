@@ -88,7 +88,7 @@ INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 MAX_EXECUTOR_CALL_NS: Final = 250_000_000
 MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
-MIN_OFFLOADED_BYTES: Final = 16 * 1024
+MIN_CPU_POOL_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
 
 BATCHES_PER_STEP: Final = 2048
@@ -242,7 +242,7 @@ class ProduceApi:
         while progress.position < len(appends):
             append = appends[progress.position]
             must_yield = progress.position > first_position and self._monotonic_ns() >= context.time_slice_end_ns
-            if must_yield and (append.validation is not None or not _is_worth_offloading(append)):
+            if must_yield and (append.validation is not None or not _is_worth_cpu_pool(append)):
                 return True
             if append.validation is None and (must_yield or not self._validate_inline(progress, now_ms)):
                 progress.wait = partial(self._validate_in_executor, appends[progress.position :], version)
@@ -267,7 +267,7 @@ class ProduceApi:
             position += 1
             if (
                 position == len(appends)
-                or len(appends[position].records) >= MIN_OFFLOADED_BYTES
+                or len(appends[position].records) >= MIN_CPU_POOL_BYTES
                 or self._monotonic_ns() >= context.time_slice_end_ns
             ):
                 break
@@ -527,8 +527,8 @@ async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
         append.validation = failure.with_traceback(None)
 
 
-def _is_worth_offloading(append: _Append) -> bool:
-    return len(append.records) >= MIN_OFFLOADED_BYTES and _is_compressed(append)
+def _is_worth_cpu_pool(append: _Append) -> bool:
+    return len(append.records) >= MIN_CPU_POOL_BYTES and _is_compressed(append)
 
 
 def _reject_request(call: ProduceCall, code: ErrorCode, message: str | None) -> list[_Append]:

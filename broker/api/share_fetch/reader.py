@@ -37,7 +37,7 @@ from odradek.protocol.records.errors import CorruptBatch, PoolLimitExceeded, Rec
 from odradek.protocol.records.record import iter_uncompressed_records, read_uncompressed_records
 from odradek.storage.env.page_cache import read_ahead_end
 from odradek.storage.errors import CorruptRecord, OffsetInRemoteTier, StorageFailure
-from odradek.storage.log.reader import FetchSlice
+from odradek.storage.log.reader import FetchDataInfo
 from odradek.storage.segment.log_file import parse_header_any_magic
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
 
@@ -240,10 +240,10 @@ class ShareLogReader:
     ) -> ShareRead | None:
         """Locate the batches that overlap [first, end), or else the next one."""
         log, is_read_committed = share_partition.partition.log, share_partition.config.is_read_committed
-        # `_scan` applies the size limit, which spares the log a lookup. A preallocated log may copy the whole slice.
+        # `_scan` applies the size limit, which spares the log a lookup. A preallocated log may copy the whole range.
         log_bytes = REDUCED_FETCH_BYTES if log.config.preallocate else _UNLIMITED_BYTES
         region: Region | None
-        local: FetchSlice | None = None
+        local: FetchDataInfo | None = None
         aborted: list[tuple[int, int]] | None = None
         try:
             local = log.read(first, max_bytes=log_bytes, max_offset=max_offset, min_one_batch=True)

@@ -31,7 +31,7 @@ from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.transactions import MarkerWriter
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.security.acl import (
     CLUSTER_ACTION,
@@ -187,12 +187,12 @@ class PartitionTransactionsApi:
 
     Args:
         partitions: The partitions hosted by this broker.
-        marker_writer: Appends commit and abort markers to partitions.
+        marker_appender: Appends commit and abort markers to partitions.
     """
 
-    def __init__(self, partitions: PartitionManager, marker_writer: MarkerWriter) -> None:
+    def __init__(self, partitions: PartitionManager, marker_appender: LocalMarkerAppender) -> None:
         self._partitions = partitions
-        self._marker_writer = marker_writer
+        self._marker_appender = marker_appender
 
     def routes(self) -> tuple[Route, ...]:
         """Return the routes for the APIs that this handler serves."""
@@ -287,7 +287,7 @@ class PartitionTransactionsApi:
             partition.ensure_leader(leader_epoch)
             if is_manual:  # the limit must not keep a coordinator from completing a transaction
                 partition.log.admit_producer(marker.producer_id)
-            await self._marker_writer.write_marker(
+            await self._marker_appender.write_marker(
                 tp,
                 marker.producer_id,
                 marker.producer_epoch,

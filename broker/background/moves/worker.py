@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from zlib import crc32
 
 from odradek.broker.background.moves.move import LogDirMove
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.types import TopicPartition
 
 CHUNK_SECONDS = 0.05

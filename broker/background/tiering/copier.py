@@ -23,7 +23,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from odradek.broker.background.tiering.context import TieringContext
-from odradek.broker.background.tiering.descriptors import TopicDescriptorWriter
+from odradek.broker.background.tiering.descriptors import TopicDescriptorUploader
 from odradek.broker.background.tiering.limits import CopyQuota, ResizableSemaphore
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.store import MAX_LARGE_UPLOADS
@@ -63,7 +63,7 @@ class SegmentCopier:
         self,
         *,
         context: TieringContext,
-        descriptors: TopicDescriptorWriter,
+        descriptors: TopicDescriptorUploader,
         run_io: RunIo,
         delete_old_segments: Callable[[Partition], Coroutine[Any, Any, object]],
     ) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from odradek.broker.background.tiering.context import TieringContext
-from odradek.broker.background.tiering.descriptors import TopicDescriptorWriter
+from odradek.broker.background.tiering.descriptors import TopicDescriptorUploader
 from odradek.broker.background.tiering.limits import ResizableSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.tasks import TaskOwner
@@ -47,7 +47,7 @@ class GarbageCollector:
         descriptors: Writes and deletes `topic.json`.
     """
 
-    def __init__(self, context: TieringContext, descriptors: TopicDescriptorWriter) -> None:
+    def __init__(self, context: TieringContext, descriptors: TopicDescriptorUploader) -> None:
         self._context = context
         self._descriptors = descriptors
         self._tasks = TaskOwner("remote deletions")
@@ -122,7 +122,7 @@ class OrphanSweep:
         descriptors: Writes and deletes `topic.json`.
     """
 
-    def __init__(self, context: TieringContext, descriptors: TopicDescriptorWriter) -> None:
+    def __init__(self, context: TieringContext, descriptors: TopicDescriptorUploader) -> None:
         self._context = context
         self._descriptors = descriptors
         self._described_prefixes: set[str] = set()

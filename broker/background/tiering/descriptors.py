@@ -19,7 +19,7 @@ LATE_REQUEST_WINDOW_MS: Final = 15 * 60_000
 rejects older requests."""
 
 
-class TopicDescriptorWriter:
+class TopicDescriptorUploader:
     """Writes and deletes `topic.json` objects, one request per topic at a time.
 
     Args:

@@ -19,7 +19,7 @@ from typing import Any, Final
 from odradek.broker.background.tiering.context import TieringContext
 from odradek.broker.background.tiering.copier import SegmentCopier
 from odradek.broker.background.tiering.deletion import GarbageCollector, OrphanSweep
-from odradek.broker.background.tiering.descriptors import TopicDescriptorWriter
+from odradek.broker.background.tiering.descriptors import TopicDescriptorUploader
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, MetadataImage, TopicImage
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.batching import CoalescingJob
@@ -61,7 +61,7 @@ class RemoteLogManager:
     ) -> None:
         self._context = context
         self._checkpoint_log_start_offsets = checkpoint_log_start_offsets
-        self._descriptors = TopicDescriptorWriter(context)
+        self._descriptors = TopicDescriptorUploader(context)
         self._copier = SegmentCopier(
             context=context, descriptors=self._descriptors, run_io=run_io, delete_old_segments=delete_old_segments
         )

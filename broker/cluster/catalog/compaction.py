@@ -1,15 +1,15 @@
-"""Brings the catalog up to date with compacted local logs, and merges their small slices.
+"""Brings the catalog up to date with compacted local logs, and merges their small remote segments.
 
-The cleaner works on a hydrated log as on a single node, but only below the checkpoint. The offsets that it has
+The cleaner works on a hydrated log as on a single node, but only below the offloaded offset. The offsets that it has
 rewritten are *outdated* in the catalog until their rows have been replaced with an upload of the local segments:
 
 1. The lowest outdated segment is always replaced first, so a tombstone or marker outlives the records that it covers.
    After a failover, the catalog looks like a log whose cleaning pass was interrupted.
 2. While offsets are outdated, no further pass starts and no segment is evicted. Either could leave a local log without
    a tombstone whose key the catalog still has.
-3. The cleaner offset goes into checkpoints only when nothing is outdated, or a successor would skip uncleaned records.
+3. The cleaner offset is offloaded only when nothing is outdated, or a successor would skip uncleaned records.
 
-Every checkpoint adds a slice. To keep hydration fast, runs of small slices are replaced in the same way.
+Every offload adds a remote segment. To keep hydration fast, runs of small segments are replaced in the same way.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.catalog.packs import LARGE_SLICE_BYTES, Slice, plan_slices, upload_slices
+from odradek.broker.cluster.catalog.packs import LARGE_SEGMENT_BYTES, PlannedSegment, plan_segments, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.slicing import TimeSlice
@@ -33,9 +33,9 @@ logger: Final = logging.getLogger(__name__)
 SCAN_INTERVAL_S: Final = 1.0
 RETRY_BACKOFF_S: Final = 5.0
 MERGE_COUNT: Final = 16
-"""The number of adjacent small slices from which they are merged."""
-TINY_SLICE_BYTES: Final = 64 * 1024
-"""A larger slice is merged again only with slices that together are as large, which limits repeated uploads."""
+"""The number of adjacent small segments from which they are merged."""
+TINY_SEGMENT_BYTES: Final = 64 * 1024
+"""A larger segment is merged again only with segments that together are as large, which limits repeated uploads."""
 MAX_UPLOAD_ROWS: Final = 2000
 """The number of replaced rows from which no more partitions join an upload."""
 
@@ -43,7 +43,7 @@ MAX_UPLOAD_ROWS: Final = 2000
 class _Replacement(NamedTuple):
     owned: OwnedPartition
     removed: list[RemoteSegment]
-    slices: list[Slice]
+    planned: list[PlannedSegment]
     cleaned_end_offset: int | None
     """The end of the outdated segment that is replaced, or None for a merge."""
 
@@ -92,10 +92,10 @@ class CompactionUploader:
         for owned in list(partitions.values()):
             if (replacement := self._plan(owned)) is not None:
                 replacements.append(replacement)
-                size += sum(min(row.size, LARGE_SLICE_BYTES) for row in replacement.removed)
+                size += sum(min(row.size, LARGE_SEGMENT_BYTES) for row in replacement.removed)
                 row_count += len(replacement.removed)
-            # One large upload at a time leaves the store's other slot to checkpoints.
-            if size >= LARGE_SLICE_BYTES or row_count >= MAX_UPLOAD_ROWS:
+            # One large upload at a time leaves the store's other slot to offloads.
+            if size >= LARGE_SEGMENT_BYTES or row_count >= MAX_UPLOAD_ROWS:
                 has_progressed |= await self._replace(replacements)
                 replacements, size, row_count = [], 0, 0
             elif time_slice.step():
@@ -120,10 +120,10 @@ class CompactionUploader:
             return _Replacement(owned, [], [], cleaned_end_offset)
         # Rows can cross segment boundaries after merging, as when the topic was not always compacted.
         try:
-            slices = plan_slices(owned.id, log, max(removed[0].base_offset, first_offset), removed[-1].end_offset)
+            planned = plan_segments(owned.id, log, max(removed[0].base_offset, first_offset), removed[-1].end_offset)
         except CheckPending:
             return None
-        return _Replacement(owned, removed, slices, cleaned_end_offset)
+        return _Replacement(owned, removed, planned, cleaned_end_offset)
 
     def _find_mergeable(self, owned: OwnedPartition) -> list[RemoteSegment]:
         state, remote = owned.partition.log.state, owned.remote
@@ -139,7 +139,9 @@ class CompactionUploader:
         return []
 
     async def _replace(self, replacements: Sequence[_Replacement]) -> bool:
-        async with upload_slices(self._context, [source for item in replacements for source in item.slices]) as packs:
+        async with upload_segments(
+            self._context, [source for item in replacements for source in item.planned]
+        ) as packs:
             added: dict[TopicIdPartition, list[RemoteSegment]] = defaultdict(list)
             for segment in packs.segments:
                 added[segment.partition].append(segment)
@@ -147,7 +149,7 @@ class CompactionUploader:
                 item
                 for item in replacements
                 if self._is_owned(item.owned)
-                and len(added[item.owned.id]) == len(item.slices)
+                and len(added[item.owned.id]) == len(item.planned)
                 and _find_listed(item) == item.removed
             ]
             if removed := [row for item in accepted for row in item.removed]:
@@ -168,11 +170,11 @@ class CompactionUploader:
 def find_run(rows: Sequence[RemoteSegment]) -> list[RemoteSegment]:
     """Return the first run of at least MERGE_COUNT adjacent `rows` that is worth merging, or an empty list."""
     # An imported segment lists aborted transactions that end after it, which an upload would omit.
-    kept = [index for index, row in enumerate(rows) if row.size >= LARGE_SLICE_BYTES or row.pack_key is None]
+    kept = [index for index, row in enumerate(rows) if row.size >= LARGE_SEGMENT_BYTES or row.pack_key is None]
     start = 0
     for stop in [*kept, len(rows)]:
         size = sum(row.size for row in rows[start:stop])
-        while start < stop and rows[start].size > max(TINY_SLICE_BYTES, size - rows[start].size):
+        while start < stop and rows[start].size > max(TINY_SEGMENT_BYTES, size - rows[start].size):
             size -= rows[start].size
             start += 1
         if stop - start >= MERGE_COUNT:

@@ -1,7 +1,7 @@
 """Downloads the remote segments that a partition needs in its local log.
 
-A new leader's log begins at the checkpoint, and consumers read older records from the remote tier. That is not enough
-for three kinds of topics:
+A new leader's log begins at the offloaded offset, and consumers read older records from the remote tier. That is not
+enough for three kinds of topics:
 
 - A coordinator loads all of its internal topic from the local log.
 - Scheduled delivery scans the batches from the delivery watermark on. The watermark stops until they are local.

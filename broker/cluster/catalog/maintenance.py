@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from odradek.broker.cluster.catalog.garbage import GarbageCollector
-from odradek.broker.cluster.catalog.merge import SliceMerger
+from odradek.broker.cluster.catalog.merge import SegmentMerger
 from odradek.broker.cluster.catalog.retention import TotalRetention
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
@@ -25,7 +25,7 @@ class StoreMaintenance:
     def __init__(self, context: ClusterContext, clock: Clock, membership: Callable[[], Membership]) -> None:
         self._context = context
         self.retention = TotalRetention(context, clock)
-        self.merger = SliceMerger(context)
+        self.merger = SegmentMerger(context)
         self.collector = GarbageCollector(context, clock, membership)
 
     def start(self, retention_check_interval_ms: int, initial_delay_ms: int) -> None:

@@ -1,13 +1,14 @@
-"""Merging of small slices, which bounds the catalog and lets shared packs expire.
+"""Merging of small remote segments, which bounds the catalog and lets shared packs expire.
 
-A partition's slices are divided into *runs*: adjacent slices that may become one without making retention much coarser.
+A partition's segments are divided into *runs*: adjacent segments that may become one without making retention much
+coarser.
 
-- A run that has reached the target size (normally 8 MiB) becomes one slice, which is never merged again.
-- A run with a slice that has been in a shared pack for a day becomes one slice in its own object. Otherwise a record
-  that is retained for long would keep its whole pack.
-- In other runs, sixteen adjacent slices of similar size become one, so each byte is rewritten only a few times.
+- A run that has reached the target size (normally 8 MiB) becomes one segment, which is never merged again.
+- A run with a segment that has been in a shared pack for a day becomes one segment in its own object. Otherwise a
+  record that is retained for long would keep its whole pack.
+- In other runs, sixteen adjacent segments of similar size become one, so each byte is rewritten only a few times.
 
-Only the second rule applies to compacted topics, whose slices are otherwise merged from the local log (`compaction`).
+Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
 
 Inputs are downloaded and verified. The outputs of many partitions share a pack and one catalog operation.
 """
@@ -21,7 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog import packs
-from odradek.broker.cluster.catalog.packs import Slice, upload_slices
+from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.slicing import sliced
@@ -37,22 +38,22 @@ logger: Final = logging.getLogger(__name__)
 
 MERGE_FACTOR: Final = 16
 SIMILAR_SIZE_RATIO: Final = 8
-"""Below MERGE_FACTOR, so that an output is not similar to slices like its inputs."""
+"""Below MERGE_FACTOR, so that an output is not similar to segments like its inputs."""
 RETENTION_FRACTION: Final = 8
 """Merging delays the deletion of a record by about retention.ms or retention.bytes divided by this, at most."""
 MAX_SHARED_AGE_MS = 86_400_000
-MAX_RUN_SLICES: Final = 256
+MAX_RUN_SEGMENTS: Final = 256
 MAX_BATCH_BYTES: Final = 16 << 20
 """Limits the inputs that are in memory together."""
-MAX_BATCH_SLICES: Final = 2048
-MAX_OVERDUE_SLICES: Final = 20_000
+MAX_BATCH_SEGMENTS: Final = 2048
+MAX_OVERDUE_SEGMENTS: Final = 20_000
 MAX_BYTES_PER_SECOND: Final = 16 << 20
 MAX_CONCURRENT_DOWNLOADS: Final = 8
 MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
 
 
 class Merge(NamedTuple):
-    """Adjacent slices that become one."""
+    """Adjacent segments that become one."""
 
     inputs: Sequence[RemoteSegment]
     needs_own_pack: bool = False
@@ -64,7 +65,7 @@ class Merge(NamedTuple):
 
 
 def max_merge_span_ms(config: LogConfig) -> int:
-    """Return the largest difference between the timestamps of the slices that one merge combines, given the config."""
+    """Return the largest difference between the timestamps of the segments that one merge may combine."""
     if config.is_delete and config.retention_ms >= 0:
         return min(config.segment_ms, config.retention_ms // RETENTION_FRACTION)
     return config.segment_ms
@@ -78,10 +79,10 @@ def plan_merges(
     Args:
         segments: Its segments, in offset order.
         config: The topic's config.
-        overdue_ids: The slices that must leave their shared packs.
-        damaged_ids: The slices that cannot be read.
+        overdue_ids: The segments that must leave their shared packs.
+        damaged_ids: The segments that cannot be read.
     """
-    target_bytes = min(packs.LARGE_SLICE_BYTES, config.segment_bytes)
+    target_bytes = min(packs.LARGE_SEGMENT_BYTES, config.segment_bytes)
     if config.is_delete and config.retention_bytes >= 0:
         target_bytes = min(target_bytes, config.retention_bytes // RETENTION_FRACTION)
     merges = []
@@ -90,7 +91,7 @@ def plan_merges(
             merges.append(Merge(run, needs_own_pack=True))
         elif config.is_compact:
             continue
-        elif len(run) > 1 and (Merge(run).size >= target_bytes or len(run) == MAX_RUN_SLICES):
+        elif len(run) > 1 and (Merge(run).size >= target_bytes or len(run) == MAX_RUN_SEGMENTS):
             merges.append(Merge(run))
         else:
             merges += _merge_similar(run)
@@ -101,17 +102,17 @@ def _find_runs(
     segments: Sequence[RemoteSegment], target_bytes: int, max_span_ms: int, damaged_ids: Collection[bytes]
 ) -> Iterator[list[RemoteSegment]]:
     run: list[RemoteSegment] = []
-    # A slice expires only after all earlier ones, so what counts is the largest timestamp so far.
+    # A segment expires only after all earlier ones, so what counts is the largest timestamp so far.
     size = timestamp = first_timestamp = 0
     for segment in segments:
         timestamp = max(timestamp, segment.max_timestamp)
         if segment.pack_key is None or segment.segment_id in damaged_ids:
-            continue  # an imported segment lists aborted transactions that no later slice has
+            continue  # an imported segment lists aborted transactions that no later one has
         if run and (
             segment.base_offset != run[-1].end_offset
             or max(size, segment.size) >= target_bytes
             or timestamp - first_timestamp > max_span_ms
-            or len(run) == MAX_RUN_SLICES
+            or len(run) == MAX_RUN_SEGMENTS
             or segment.end_offset - run[0].base_offset > MAX_RELATIVE_OFFSET  # possible after compaction
         ):
             yield run
@@ -125,7 +126,7 @@ def _find_runs(
 
 
 def _merge_similar(run: Sequence[RemoteSegment]) -> Iterator[Merge]:
-    """Split a run into tiers of falling size. Small slices between two large ones belong to the tier of those."""
+    """Split a run into tiers of falling size. Small segments between two large ones belong to the tier of those."""
     while len(run) >= MERGE_FACTOR:
         largest = max(segment.size for segment in run)
         end = max(index for index, segment in enumerate(run, 1) if segment.size * SIMILAR_SIZE_RATIO >= largest)
@@ -134,17 +135,17 @@ def _merge_similar(run: Sequence[RemoteSegment]) -> Iterator[Merge]:
         run = run[end:]
 
 
-class SliceMerger:
-    """Merges the slices of the partitions that this broker leads.
+class SegmentMerger:
+    """Merges the remote segments of the partitions that this broker leads.
 
     Args:
         context: The shared state.
 
     Attributes:
-        merged_slice_count: The slices that have been replaced.
+        merged_segment_count: The segments that have been replaced.
         merged_bytes: The size of their batches.
         failure_count: Rounds that ended because the object store failed.
-        damaged_ids: The slices that could not be merged because they are missing or corrupt.
+        damaged_ids: The segments that could not be merged because they are missing or corrupt.
     """
 
     def __init__(self, context: ClusterContext) -> None:
@@ -152,7 +153,7 @@ class SliceMerger:
         self._downloads = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS)
         self._overdue_ids: set[bytes] = set()
         self._next_age_check_s = 0.0
-        self.merged_slice_count = 0
+        self.merged_segment_count = 0
         self.merged_bytes = 0
         self.failure_count = 0
         self.damaged_ids: set[bytes] = set()
@@ -168,31 +169,33 @@ class SliceMerger:
 
     async def _run_round(self) -> bool:
         """Merge a bounded amount of each partition, so that none starves the others. Return whether anything merged."""
-        previous_count, partitions = self.merged_slice_count, list(self._context.owned.values())
+        previous_count, partitions = self.merged_segment_count, list(self._context.owned.values())
         await self._find_overdue(partitions)
         batch: list[tuple[OwnedPartition, Merge]] = []
-        batch_bytes = batch_slices = 0
+        batch_bytes = batch_segments = 0
         async for owned in sliced(partitions):
             for merge in await self._plan(owned):
-                is_full = batch_bytes + merge.size > MAX_BATCH_BYTES or batch_slices >= MAX_BATCH_SLICES
+                is_full = batch_bytes + merge.size > MAX_BATCH_BYTES or batch_segments >= MAX_BATCH_SEGMENTS
                 if is_full:
                     await self._execute(batch)
-                    batch, batch_bytes, batch_slices = [], 0, 0
+                    batch, batch_bytes, batch_segments = [], 0, 0
                 batch.append((owned, merge))
-                batch_bytes, batch_slices = batch_bytes + merge.size, batch_slices + len(merge.inputs)
+                batch_bytes, batch_segments = batch_bytes + merge.size, batch_segments + len(merge.inputs)
                 if is_full:
                     break
         await self._execute(batch)
-        return self.merged_slice_count > previous_count
+        return self.merged_segment_count > previous_count
 
     async def _find_overdue(self, partitions: Sequence[OwnedPartition]) -> None:
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._next_age_check_s and (
             topic_ids := {p.id.topic_id for p in partitions if self._context.is_leading(p)}
         ):
-            found = await self._context.database.find_shared_slices(topic_ids, MAX_SHARED_AGE_MS, MAX_OVERDUE_SLICES)
+            found = await self._context.database.find_shared_segments(
+                topic_ids, MAX_SHARED_AGE_MS, MAX_OVERDUE_SEGMENTS
+            )
             self._overdue_ids = set(found)
-            if len(found) < MAX_OVERDUE_SLICES:
+            if len(found) < MAX_OVERDUE_SEGMENTS:
                 self._next_age_check_s = now_s + MAX_SHARED_AGE_MS / 1000 / 24  # the query scans the catalog
 
     async def _plan(self, owned: OwnedPartition) -> list[Merge]:
@@ -205,7 +208,7 @@ class SliceMerger:
         return self._context.is_leading(owned) and all(owned.remote.find(s.base_offset) == s for s in merge.inputs)
 
     async def _execute(self, batch: Sequence[tuple[OwnedPartition, Merge]]) -> None:
-        loaded: list[tuple[OwnedPartition, Merge, Slice]] = []
+        loaded: list[tuple[OwnedPartition, Merge, PlannedSegment]] = []
         for result in await asyncio.gather(*[self._load(*entry) for entry in batch], return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
@@ -213,7 +216,7 @@ class SliceMerger:
                 loaded.append(result)
         if not loaded:
             return
-        async with upload_slices(self._context, [source for _, _, source in loaded]) as uploaded:
+        async with upload_segments(self._context, [source for _, _, source in loaded]) as uploaded:
             # Nothing yields between this check and the operation, or between that and the change of `remote`.
             accepted = [
                 (owned, merge, output)
@@ -230,12 +233,12 @@ class SliceMerger:
                 accepted = []  # an earlier operation in the queue has removed an input or released its partition
             for owned, merge, output in accepted:
                 owned.remote.replace(merge.inputs, [output])
-                self.merged_slice_count += len(merge.inputs)
+                self.merged_segment_count += len(merge.inputs)
                 self.merged_bytes += output.size
         loaded.clear()
         await asyncio.sleep(sum(pack.size for pack in uploaded.objects) / MAX_BYTES_PER_SECOND)
 
-    async def _load(self, owned: OwnedPartition, merge: Merge) -> tuple[OwnedPartition, Merge, Slice] | None:
+    async def _load(self, owned: OwnedPartition, merge: Merge) -> tuple[OwnedPartition, Merge, PlannedSegment] | None:
         """Download a merge's inputs. Return None if it is obsolete, or if one of them is damaged."""
         data, aborted_txns, inputs = bytearray(), bytearray(), merge.inputs
         async with self._downloads:
@@ -261,11 +264,11 @@ class SliceMerger:
                     return None
         offsets = OffsetRange(inputs[0].base_offset, inputs[-1].end_offset)
         batches = MemoryUpload(data, offsets, RemoteLog(inputs).leader_epochs(), max(s.max_timestamp for s in inputs))
-        return owned, merge, Slice(owned.id, batches, bytes(aborted_txns), merge.needs_own_pack)
+        return owned, merge, PlannedSegment(owned.id, batches, bytes(aborted_txns), merge.needs_own_pack)
 
 
 def _append(segment: RemoteSegment, content: memoryview, data: bytearray, aborted_txns: bytearray) -> None:
-    """Verify a slice with its read index, and append its batches and the aborted transactions that end in it."""
+    """Verify a segment with its read index, and append its batches and the aborted transactions that end in it."""
     index = SegmentIndex(segment, content[-segment.read_index_size :])
     for number in range(index.chunk_count):
         index.check_chunk(number, content[index.positions[number] : index.positions[number + 1]])

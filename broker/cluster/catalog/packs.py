@@ -1,13 +1,13 @@
-"""Uploading slices, the remote segments of cluster mode, in packs.
+"""Uploading the remote segments of cluster mode in packs.
 
-A pack is one object that holds, for each of its slices, the batches followed by the read index. It has no directory,
-because the catalog has the positions. A large slice gets its own pack, so that it does not keep small ones from being
+A pack is one object that holds, for each of its segments, the batches followed by the read index. It has no directory,
+because the catalog has the positions. A large segment gets its own pack, so that it does not keep small ones from being
 deleted and the other way round.
 
-A *linked* slice is a large slice whose batches stay in the WAL objects that they were committed in. Its pack holds only
-read indexes, which locate them. Merging reads whole slices from their packs, but never includes a large one.
+A *linked* segment is a large segment whose batches stay in the WAL objects that they were committed in. Its pack holds
+only read indexes, which locate them. Merging reads whole segments from their packs, but never includes a large one.
 
-Packs are streamed: an executor reads and verifies about 1 MiB at a time, however many slices that is.
+Packs are streamed: an executor reads and verifies about 1 MiB at a time, however many segments that is.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, Of
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.segment.txn_index import decode_aborted_txns, encode_aborted_txns
 
-LARGE_SLICE_BYTES: Final = 8 * 1024 * 1024
-"""The size from which a slice gets its own pack."""
+LARGE_SEGMENT_BYTES: Final = 8 * 1024 * 1024
+"""The size from which a segment gets its own pack."""
 MIN_LINKED_CHUNK_BYTES: Final = 512 * 1024
-"""The mean chunk size from which a large slice is linked. Reading it takes one request per chunk."""
+"""The mean chunk size from which a large segment is linked. Reading it takes one request per chunk."""
 MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
 MAX_CONCURRENT_PACKS: Final = 4
 EXECUTOR: Final = "packs"
 
 
-class Slice(NamedTuple):
-    """A slice to upload."""
+class PlannedSegment(NamedTuple):
+    """A remote segment to upload."""
 
     partition: TopicIdPartition
     batches: BatchUpload
     """A RangeUpload, FileUpload or MemoryUpload that has not been read."""
     aborted_txns: bytes = b""
-    """`.txnindex` entries in the order of their markers, including at least those whose marker is in the slice."""
+    """`.txnindex` entries in the order of their markers, including at least those whose marker is in the segment."""
     needs_own_pack: bool = False
-    """Whether the slice shares no pack even if it is small."""
+    """Whether the segment shares no pack even if it is small."""
 
 
 class UploadedPacks(NamedTuple):
@@ -55,13 +55,15 @@ class UploadedPacks(NamedTuple):
 
     objects: list[NewObject]
     segments: list[RemoteSegment]
-    """In the order of the slices. Those whose local segment has left its log meanwhile are omitted."""
+    """In the planned order. Those whose local segment has left its log meanwhile are omitted."""
     linked_keys: dict[bytes, list[str]]
-    """The WAL objects of each linked slice, by segment id."""
+    """The WAL objects of each linked segment, by segment id."""
 
 
-def plan_slices(partition: TopicIdPartition, log: PartitionLog, start_offset: int, end_offset: int) -> list[Slice]:
-    """Divide local records into one slice per segment. Reads nothing but the transaction indexes.
+def plan_segments(
+    partition: TopicIdPartition, log: PartitionLog, start_offset: int, end_offset: int
+) -> list[PlannedSegment]:
+    """Plan one remote segment per local segment. Reads nothing but the transaction indexes.
 
     Args:
         partition: The log's partition.
@@ -74,21 +76,23 @@ def plan_slices(partition: TopicIdPartition, log: PartitionLog, start_offset: in
         CorruptRecord: A segment is damaged.
         StorageFailure: A read failed.
     """
-    state, slices = log.state, []
+    state, planned = log.state, []
     state.ensure_local(start_offset)
     for segment in state.segments.overlapping(start_offset, end_offset):
         first, end = max(start_offset, segment.base_offset), min(end_offset, state.segment_end_offset(segment))
         if first < end:
             batches = RangeUpload(log, OffsetRange(first, end))
-            slices.append(Slice(partition, batches, state.with_storage_errors("read", segment.txn_index.read_bytes)))
-    return slices
+            planned.append(
+                PlannedSegment(partition, batches, state.with_storage_errors("read", segment.txn_index.read_bytes))
+            )
+    return planned
 
 
-def link_slice(source: Slice, chunks: Sequence[StoredChunk], log: PartitionLog) -> Slice:
-    """Return a linked slice in place of `source` if it is large and consists of some of `chunks`, or else `source`.
+def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: PartitionLog) -> PlannedSegment:
+    """Return a linked segment in place of `source` if it is large and consists of some of `chunks`, or else `source`.
 
     Args:
-        source: A result of `plan_slices`.
+        source: A result of `plan_segments`.
         chunks: Batches of its partition in WAL objects, in offset order.
         log: Its log.
     """
@@ -96,30 +100,30 @@ def link_slice(source: Slice, chunks: Sequence[StoredChunk], log: PartitionLog) 
     first, end = (bisect_left(chunks, offset, key=lambda chunk: chunk.offsets.start_offset) for offset in offsets)
     chunks = chunks[first:end]
     if (
-        sum(chunk.size for chunk in chunks) < max(LARGE_SLICE_BYTES, MIN_LINKED_CHUNK_BYTES * len(chunks))
+        sum(chunk.size for chunk in chunks) < max(LARGE_SEGMENT_BYTES, MIN_LINKED_CHUNK_BYTES * len(chunks))
         or chunks[-1].offsets.end_offset != offsets.end_offset
         or sum(len(range(*chunk.offsets)) for chunk in chunks) != len(range(*offsets))
         or max(chunk.max_timestamp for chunk in chunks) < 0
-        or log.config.is_compact  # another partition's slice could keep the records that the cleaner has removed
+        or log.config.is_compact  # another partition's segment could keep the records that the cleaner has removed
     ):
         return source
     return source._replace(batches=LinkedUpload(chunks, log.epoch_entries()))
 
 
 @asynccontextmanager
-async def upload_slices(context: ClusterContext, slices: Sequence[Slice]) -> AsyncIterator[UploadedPacks]:
-    """Upload slices in packs. Register the packs inside the block, because afterwards they count as orphans.
+async def upload_segments(context: ClusterContext, planned: Sequence[PlannedSegment]) -> AsyncIterator[UploadedPacks]:
+    """Upload segments in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
         context: Provides the writer, the store and the executors.
-        slices: Slices of any partitions. Each can be used only once.
+        planned: Segments of any partitions. Each can be used only once.
 
     Raises:
         RemoteStorageError: An upload failed.
-        CorruptRecord: A slice's batches are damaged.
+        CorruptRecord: A segment's batches are damaged.
         StorageFailure: A read failed.
     """
-    entries = [_Entry(source, context.writer.next_segment_id()) for source in slices]
+    entries = [_Entry(source, context.writer.next_segment_id()) for source in planned]
     if entries:
         await context.executors.run_io(EXECUTOR, partial(_locate, entries))
     _raise_errors(entries)
@@ -139,11 +143,11 @@ async def upload_slices(context: ClusterContext, slices: Sequence[Slice]) -> Asy
 
 
 class _Entry:
-    """A slice and its outcome. Executors only record errors, because only the event loop knows whether they count."""
+    """A segment and its outcome. Executors only record errors, because only the event loop knows whether they count."""
 
     __slots__ = ("error", "segment", "segment_id", "source")
 
-    def __init__(self, source: Slice, segment_id: bytes) -> None:
+    def __init__(self, source: PlannedSegment, segment_id: bytes) -> None:
         self.source = source
         self.segment_id = segment_id
         self.segment: RemoteSegment | None = None
@@ -173,7 +177,7 @@ def _group(entries: Sequence[_Entry]) -> list[list[_Entry]]:
         size = entry.source.batches.size
         if entry.source.batches.locations:
             continue
-        if size >= LARGE_SLICE_BYTES or entry.source.needs_own_pack:
+        if size >= LARGE_SEGMENT_BYTES or entry.source.needs_own_pack:
             large.append([entry])
             continue
         if not shared or shared_bytes + size > MAX_SHARED_PACK_BYTES:
@@ -185,13 +189,13 @@ def _group(entries: Sequence[_Entry]) -> list[list[_Entry]]:
 
 
 class _Pack:
-    """Produces the content of one object, and the catalog entries of its slices."""
+    """Produces the content of one object, and the catalog entries of its segments."""
 
     def __init__(self, new_object: NewObject, entries: list[_Entry]) -> None:
         self.object = new_object
         self.size = 0
         self._entries = entries
-        self._parts = self._read_slices()
+        self._parts = self._read_segments()
 
     async def upload(self, context: ClusterContext) -> None:
         async def stream() -> AsyncIterator[bytes]:
@@ -209,20 +213,20 @@ class _Pack:
             self.size += len(part)
         return b"".join(parts)
 
-    def _read_slices(self) -> Generator[bytes, None, None]:
+    def _read_segments(self) -> Generator[bytes, None, None]:
         for entry in self._entries:
             try:
                 with closing(entry.source.batches):
-                    yield from self._read_slice(entry)
+                    yield from self._read_segment(entry)
             except StorageError as error:
                 entry.error = error
 
-    def _read_slice(self, entry: _Entry) -> Iterator[bytes]:
+    def _read_segment(self, entry: _Entry) -> Iterator[bytes]:
         partition, batches, txn_index, _ = entry.source
         data_position, (start_offset, end_offset) = self.size, batches.offsets
         batches.open()
         yield from iter(batches.read, b"")
-        # A later marker may never be committed. If it is, the slice that has it lists it in `spanning_aborts`.
+        # A later marker may never be committed. If it is, the segment that has it lists it in `spanning_aborts`.
         aborted = [txn for txn in decode_aborted_txns(txn_index) if start_offset <= txn.last_offset < end_offset]
         read_index = batches.encode_read_index(entry.segment_id, aborted)
         entry.segment = batches.describe(partition, entry.segment_id)._replace(

@@ -296,7 +296,7 @@ class LeadershipManager:
         try:
             await self._context.store.get_owner()
         except RemoteStorageError:
-            return True  # a moved partition would be unavailable until its old leader can upload a checkpoint
+            return True  # a moved partition would be unavailable until its old leader can offload it
         if count := await self._execute(plan_balance):
             self.balance_change_count += count
             logger.info("balanced partition leaders partitions=%d brokers=%d", count, len(self._active))

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
-from odradek.broker.cluster.catalog.checkpointer import Checkpointer
+from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.errors import ClusterError
 from odradek.broker.cluster.membership.manager import MembershipManager
@@ -76,7 +76,7 @@ class WriteWatchdog:
         context: The cluster.
         membership: Provides the live writers.
         wal: This writer's WAL.
-        checkpointer: Frees the cache.
+        offloader: Frees the cache.
         remote_stats: Has the outcome of the latest request to the store.
         log_dirs: The cache directories.
         on_isolated: Called with an error message to restart the broker.
@@ -89,7 +89,7 @@ class WriteWatchdog:
         *,
         membership: MembershipManager,
         wal: WriteAheadLog,
-        checkpointer: Checkpointer,
+        offloader: Offloader,
         remote_stats: RemoteStats,
         log_dirs: Collection[LogDir],
         on_isolated: Callable[[str], None],
@@ -98,7 +98,7 @@ class WriteWatchdog:
         self._context = context
         self._membership = membership
         self._wal = wal
-        self._checkpointer = checkpointer
+        self._offloader = offloader
         self._remote_stats = remote_stats
         self._log_dirs = log_dirs
         self._on_isolated = on_isolated
@@ -139,23 +139,23 @@ class WriteWatchdog:
 
     def _needs_probe(self) -> bool:
         errors = [connection.last_error for connection in self._context.database.connections]
-        errors += self._remote_stats.store_error, self._checkpointer.last_error
+        errors += self._remote_stats.store_error, self._offloader.last_error
         members = self._membership.current.members
         return any(errors) or self._context.writer.is_failing or any(member.is_failing for member in members)
 
     def _check_disks(self) -> str | None:
-        """Count the checks at which a disk is still full, and a checkpoint has completed recently."""
+        """Count the checks at which a disk is still full, and an offload has completed recently."""
         path = next((log_dir.path for log_dir in self._log_dirs if log_dir.disk.is_full), None)
         if path is not None:
-            self._checkpointer.free_space()
+            self._offloader.free_space()
         writer = self._context.writer
         peers = [member.node_id for member in self._membership.current.members if member.writer_id != writer.id]
         if path is None or not peers or not writer.has_lease():
             self._full_check_count = 0
             return None
-        if self._checkpointer.age_s * 1000 < 2 * WATCHDOG_INTERVAL_MS:
+        if self._offloader.age_s * 1000 < 2 * WATCHDOG_INTERVAL_MS:
             self._full_check_count += 1
         # If all disks fill up together, the lowest node id waits longer and remains.
         if self._full_check_count <= MAX_FAILED_CHECKS * (2 if writer.node_id < min(peers) else 1):
             return None
-        return f"log directory {path} stays full after the eviction of its checkpointed segments"
+        return f"log directory {path} stays full after the eviction of its offloaded segments"

@@ -97,7 +97,7 @@ class MarkerRouter:
         coordinator_epoch: int,
         transaction_version: int,
     ) -> None:
-        """Write a marker like `MarkerWriter.write_marker`. Errors of another broker are raised as ApiError."""
+        """Write a marker like `LocalMarkerAppender.write_marker`. Errors of another broker are raised as ApiError."""
         partition = self._image().partition(tp)
         if partition is None:
             raise UnknownPartition(f"Partition {tp} was deleted.")

@@ -12,14 +12,14 @@ from odradek.broker.partition.durability import AppendQueue
 
 logger: Final = logging.getLogger(__name__)
 
-CHECKPOINT_BATCHES = 50_000
-"""Starts a checkpoint like odradek.cluster.checkpoint.bytes, because the time to replay depends on both."""
+OFFLOAD_BATCHES = 50_000
+"""Starts an offload like odradek.cluster.checkpoint.bytes, because the time to replay depends on both."""
 FULL_FACTOR: Final = 4
-"""Producers wait when the WAL has this many times the bytes or batches that start a checkpoint."""
+"""Producers wait when the WAL has this many times the bytes or batches that start an offload."""
 MAX_UNCOMMITTED_BYTES = 32 << 20
 """Producers also wait when this much is queued in memory."""
 RESERVE_BYTES = 32 << 20
-"""Coordinators may exceed each limit by this much, or by CHECKPOINT_BATCHES."""
+"""Coordinators may exceed each limit by this much, or by OFFLOAD_BATCHES."""
 MAX_PAUSE_S = 10.0
 """After a pause of this length, appends are rejected. It is well below the default request.timeout.ms of clients."""
 
@@ -30,10 +30,10 @@ QUIET_EXCESS: Final = 1.25
 
 
 class WalCapacity:
-    """Counts the batches that no checkpoint has trimmed yet, and pauses producers while there are too many.
+    """Counts the batches that no offload has trimmed yet, and pauses producers while there are too many.
 
     Args:
-        checkpoint_bytes: The committed size at which a checkpoint is due.
+        offload_bytes: The committed size at which an offload is due.
 
     Attributes:
         size_bytes: The size of the committed batches.
@@ -44,8 +44,8 @@ class WalCapacity:
         pause_count: How often a limit was reached.
     """
 
-    def __init__(self, checkpoint_bytes: int) -> None:
-        self._checkpoint_bytes = checkpoint_bytes
+    def __init__(self, offload_bytes: int) -> None:
+        self._offload_bytes = offload_bytes
         self._trimmed_sequence = 0
         self._row_bytes = array("q")
         self._row_batch_counts = array("q")
@@ -62,17 +62,17 @@ class WalCapacity:
     @property
     def max_bytes(self) -> int:
         """The size at which producers wait."""
-        return FULL_FACTOR * self._checkpoint_bytes
+        return FULL_FACTOR * self._offload_bytes
 
     @property
-    def is_checkpoint_due(self) -> bool:
-        """Whether enough is committed to start a checkpoint."""
-        return self.size_bytes >= self._checkpoint_bytes or self.batch_count >= CHECKPOINT_BATCHES
+    def is_offload_due(self) -> bool:
+        """Whether enough is committed to start an offload."""
+        return self.size_bytes >= self._offload_bytes or self.batch_count >= OFFLOAD_BATCHES
 
     @property
     def has_reserve(self) -> bool:
         """Whether coordinators may append."""
-        return not self._exceeds_limits(RESERVE_BYTES, CHECKPOINT_BATCHES)
+        return not self._exceeds_limits(RESERVE_BYTES, OFFLOAD_BATCHES)
 
     def wait(self) -> asyncio.Future[None]:
         """Return a future that completes, in call order, once there is capacity or `is_rejecting` is set."""
@@ -111,7 +111,7 @@ class WalCapacity:
         return (
             self.uncommitted_bytes >= MAX_UNCOMMITTED_BYTES + extra_bytes
             or self.size_bytes + self.uncommitted_bytes >= self.max_bytes + extra_bytes
-            or self.batch_count + self._uncommitted_batch_count >= FULL_FACTOR * CHECKPOINT_BATCHES + extra_batches
+            or self.batch_count + self._uncommitted_batch_count >= FULL_FACTOR * OFFLOAD_BATCHES + extra_batches
         )
 
     def _update(self) -> None:

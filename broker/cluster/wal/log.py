@@ -10,7 +10,7 @@ depends only on older ones.
 
 If an upload fails or is slow, its entries are committed inline, and the object is left to the orphan sweep.
 
-A checkpoint can link to an entry in an object instead of uploading it again, which keeps the whole object. That is
+An offload can link to an entry in an object instead of uploading it again, which keeps the whole object. That is
 offered only for objects with a few partitions of one topic, whose records are deleted at about the same time.
 """
 
@@ -79,7 +79,7 @@ class _Stream:
         self.end_offset = partition.log.log_end_offset
         self.open_entry: _Entry | None = None  # the latest entry, while batches can be added to it
         self.blocked: list[_Entry] = []  # the entries that are not ready, in order
-        self.stored: list[StoredChunk] = []  # the committed entries that a checkpoint may link to
+        self.stored: list[StoredChunk] = []  # the committed entries that an offload may link to
 
 
 class _Entry:
@@ -130,7 +130,7 @@ class WriteAheadLog:
 
     Attributes:
         committed_sequence: The number of the latest committed row, or 0.
-        on_checkpoint_due: Called when the WAL has grown enough for a checkpoint, and then not until after `on_trimmed`.
+        on_offload_due: Called when the WAL has grown enough for an offload, and then not until after `on_trimmed`.
         capacity: The size of the WAL and its limits.
         commit_seconds: The duration of commits, including retries.
         upload_seconds: The duration of successful uploads.
@@ -150,11 +150,11 @@ class WriteAheadLog:
         self._blocked_objects: list[_WalObject] = []  # those whose entries are not ready, oldest first
         self._upload_retry_s: float | None = None  # set while the latest upload has failed
         self._tasks = context.tasks.create_child()
-        self._is_checkpoint_requested = False
+        self._is_offload_requested = False
         self._is_closed = False
         self.committed_sequence = 0
-        self.on_checkpoint_due: Callable[[], None] = lambda: None
-        self.capacity = WalCapacity(context.config.checkpoint_bytes)
+        self.on_offload_due: Callable[[], None] = lambda: None
+        self.capacity = WalCapacity(context.config.offload_bytes)
         self.commit_seconds = Histogram()
         self.upload_seconds = Histogram()
         self.inline_bytes = 0
@@ -205,22 +205,22 @@ class WriteAheadLog:
             raise
 
     def end_entry(self, partition: Partition) -> None:
-        """Put a partition's next batch into a new entry, so that a slice that ends here consists of whole entries."""
+        """Begin a new entry for a partition, so that a remote segment that ends here has only whole entries."""
         if (stream := self._streams.get(partition)) is not None:
             stream.open_entry = None
 
-    def get_stored_chunks(self, partition: Partition, checkpoint_offset: int) -> Sequence[StoredChunk]:
-        """Return the committed entries that a slice may link to, and forget those below the partition's checkpoint."""
+    def get_stored_chunks(self, partition: Partition, offloaded_offset: int) -> Sequence[StoredChunk]:
+        """Return the committed entries that a remote segment may link to, and forget the offloaded ones."""
         if (stream := self._streams.get(partition)) is None:
             return ()
-        del stream.stored[: bisect_left(stream.stored, checkpoint_offset, key=lambda chunk: chunk.offsets.start_offset)]
+        del stream.stored[: bisect_left(stream.stored, offloaded_offset, key=lambda chunk: chunk.offsets.start_offset)]
         return stream.stored
 
     def on_trimmed(self, sequence: int) -> None:
-        """Record that a checkpoint has deleted the rows up to and including `sequence`, which may resume producers."""
+        """Record that an offload has deleted the rows up to and including `sequence`, which may resume producers."""
         self.capacity.trim(sequence)
-        self._is_checkpoint_requested = False
-        self._request_checkpoint_if_due()
+        self._is_offload_requested = False
+        self._request_offload_if_due()
 
     # --- appends ---
 
@@ -427,14 +427,14 @@ class WriteAheadLog:
                         entry.stream.stored.append(_describe_entry(entry, entry.object.linkable_key))
                     entry.stream.durability.on_committed(entry.end_offset)
             self.capacity.add_row(size_bytes, batch_count)
-            self._request_checkpoint_if_due()
+            self._request_offload_if_due()
         for wal_object in sources:
             wal_object.is_committed.set()
 
-    def _request_checkpoint_if_due(self) -> None:
-        if self.capacity.is_checkpoint_due and not self._is_checkpoint_requested:
-            self._is_checkpoint_requested = True
-            self.on_checkpoint_due()
+    def _request_offload_if_due(self) -> None:
+        if self.capacity.is_offload_due and not self._is_offload_requested:
+            self._is_offload_requested = True
+            self.on_offload_due()
 
     def _stop(self) -> None:
         self._is_closed = True

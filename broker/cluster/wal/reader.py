@@ -1,4 +1,4 @@
-"""Reads a former owner's write-ahead log, to replay the records above the checkpoints."""
+"""Reads a former owner's write-ahead log, to replay the records above the offloaded offsets."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ async def _read_range(context: ClusterContext, item: _Range) -> None:
 
 
 def _trim_entry(entry: DirectoryEntry, data: memoryview, min_offset: int) -> WalEntry:
-    """Drop the batches below `min_offset`, since a checkpoint can end in the middle of an entry."""
+    """Drop the batches below `min_offset`, since an offload can end in the middle of an entry."""
     base_offset = entry.base_offset
     if base_offset < min_offset:
         position, header = next(batch for batch in iter_batches(data) if batch[1].next_offset > min_offset)

@@ -25,7 +25,7 @@ class Replay:
 
     Attributes:
         key: The partition.
-        log: Its log, restored at the checkpoint. The owner may close it at any time, which ends the replay.
+        log: Its log, restored at the offloaded offset. The owner may close it at any time, which ends the replay.
         sources: The writers whose WALs are still to be read, oldest first.
         on_done: Called with None after the last source, or with the reason why the log is incomplete.
     """

@@ -74,7 +74,7 @@ class CoordinatorRecord(NamedTuple):
     Attributes:
         key: Serialized key, including its type prefix.
         value: Serialized value, including its version prefix, or None for a tombstone.
-        parsed: The deserialized form if the writer has it, so that replay can skip decoding.
+        parsed: The deserialized form if the operation has it, so that replay can skip decoding.
     """
 
     key: bytes

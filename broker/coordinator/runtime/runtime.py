@@ -215,7 +215,7 @@ class CoordinatorContext(Generic[S]):
         self.in_flight: list[CoordinatorOperation[S]] = []  # the operations that are being written
         # True while operations are queued or being written. New operations are then added to the queue.
         self.is_busy = False
-        # True while `CoordinatorWriter.drain` is running. If operations are only lingering in the queue, `is_busy` is
+        # True while `CoordinatorAppender.drain` is running. If operations are only lingering in the queue, `is_busy` is
         # True and this is False.
         self.is_writing = False
         # True from a batchable write until the end of the event loop iteration. During that time, further batchable
@@ -310,7 +310,7 @@ class CoordinatorLoader(Generic[S]):
             )
 
 
-class CoordinatorWriter(Generic[S]):
+class CoordinatorAppender(Generic[S]):
     """Drains the operation queues of a coordinator's shards.
 
     Adjacent batchable commands share a batch. Each write is processed in this order:
@@ -560,7 +560,7 @@ class CoordinatorRuntime(Generic[S]):
         self._shard_factory = shard_factory
         self.stats = CoordinatorRuntimeMetrics()
         self._monotonic_ms = monotonic_ms
-        self._writer: CoordinatorWriter[S] = CoordinatorWriter(
+        self._appender: CoordinatorAppender[S] = CoordinatorAppender(
             name=name,
             log=log,
             wall_clock_ms=wall_clock_ms,
@@ -855,7 +855,7 @@ class CoordinatorRuntime(Generic[S]):
         contexts, self._lingering = self._lingering, []
         for context in contexts:
             context.is_lingering = False
-            # If `CoordinatorWriter.drain` is already running, it also writes the lingering operations.
+            # If `CoordinatorAppender.drain` is already running, it also writes the lingering operations.
             if context.queue and not context.is_writing:
                 if len(context.queue) == 1:
                     context.linger_backoff_remaining = LINGER_BACKOFF_WRITES
@@ -863,6 +863,6 @@ class CoordinatorRuntime(Generic[S]):
 
     def _start_drain(self, context: CoordinatorContext[S]) -> None:
         # Spawn a task only if the append suspends.
-        is_done, continuation = start_inline(self._writer.drain(context))
+        is_done, continuation = start_inline(self._appender.drain(context))
         if not is_done:
             self._tasks.spawn(f"{self._name}-write-{context.partition}", continuation)

@@ -100,7 +100,7 @@ class SnapshotPolicy(NamedTuple):
 
 
 class QuorumController(Controller):
-    """The single writer of a local KRaft log.
+    """The only component that appends to a local KRaft log.
 
     Args:
         log: The open metadata log, which the controller closes.

@@ -50,7 +50,7 @@ def _membership_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
 
 
 def _write_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
-    wal, capacity, checkpointer = cluster.wal, cluster.wal.capacity, cluster.checkpointer
+    wal, capacity, offloader = cluster.wal, cluster.wal.capacity, cluster.offloader
     yield histogram_source(catalog.WAL_COMMIT_SECONDS, wal.commit_seconds)
     yield histogram_source(catalog.WAL_UPLOAD_SECONDS, wal.upload_seconds)
     yield scalar_source(catalog.WAL_SIZE, lambda: capacity.size_bytes)
@@ -60,8 +60,8 @@ def _write_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
     yield scalar_source(catalog.WAL_FULL, lambda: int(capacity.is_full))
     yield scalar_source(catalog.WAL_PAUSES, lambda: capacity.pause_count)
     yield MetricSource(catalog.WAL_BYTES, lambda: [(("inline",), wal.inline_bytes), (("object",), wal.object_bytes)])
-    yield scalar_source(catalog.CHECKPOINT_AGE, lambda: checkpointer.age_s)
-    yield histogram_source(catalog.CHECKPOINT_SECONDS, checkpointer.duration_seconds)
+    yield scalar_source(catalog.OFFLOAD_AGE, lambda: offloader.age_s)
+    yield histogram_source(catalog.OFFLOAD_SECONDS, offloader.duration_seconds)
 
 
 def _partition_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
@@ -88,7 +88,7 @@ def _maintenance_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
     maintenance = cluster.store_maintenance
     collector = maintenance.collector
     yield TableSource((catalog.STORE_FAILURES, catalog.STORE_BYTES), partial(_job_rows, cluster))
-    yield scalar_source(catalog.MERGED_SLICES, lambda: maintenance.merger.merged_slice_count)
+    yield scalar_source(catalog.MERGED_SEGMENTS, lambda: maintenance.merger.merged_segment_count)
     yield scalar_source(catalog.EXPIRED_SEGMENTS, lambda: maintenance.retention.expired_segment_count)
     yield MetricSource(
         catalog.DELETED_OBJECTS,
@@ -100,7 +100,7 @@ def _maintenance_sources(cluster: ClusterMonitor) -> Iterator[AnySource]:
 def _job_rows(cluster: ClusterMonitor) -> Iterator[TableRow]:
     merger, uploader = cluster.store_maintenance.merger, cluster.compaction_uploader
     yield ("wal",), (cluster.wal.failed_upload_count, cluster.wal.object_bytes)
-    yield ("checkpoint",), (cluster.checkpointer.failure_count, cluster.checkpointer.uploaded_bytes)
+    yield ("checkpoint",), (cluster.offloader.failure_count, cluster.offloader.uploaded_bytes)
     yield ("compaction",), (uploader.failure_count, uploader.uploaded_bytes)
     yield ("hydration",), (cluster.hydrator.failure_count, cluster.hydrator.downloaded_bytes)
     yield ("merge",), (merger.failure_count, merger.merged_bytes)

@@ -91,7 +91,7 @@ def _limit_sources(limits: ResourceLimits) -> Iterator[MetricSource]:
 def _scrape_sources(stats: ScrapeStats) -> Iterator[AnySource]:
     yield histogram_source(custom.SCRAPE_SECONDS, stats.duration_seconds)
     yield scalar_source(custom.SCRAPE_BUSY_SECONDS, lambda: stats.busy_ns / 1e9)
-    yield scalar_source(custom.SCRAPE_LONGEST_SLICE_SECONDS, lambda: stats.longest_slice_ns / 1e9)
+    yield scalar_source(custom.SCRAPE_LONGEST_SLICE_SECONDS, lambda: stats.longest_time_slice_ns / 1e9)
 
 
 def _fetch_session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:

@@ -110,24 +110,24 @@ class MetricsEndpoint:
         blocks: list[bytes] = []
         buffered_chunks: list[str] = []
         clock = self._monotonic_ns
-        longest_slice_ns = 0
-        slice_start_ns = clock()
+        longest_time_slice_ns = 0
+        resumed_ns = clock()
         for chunk in chunks:
             if chunk:
                 buffered_chunks.append(chunk)
             if len(buffered_chunks) == CHUNKS_PER_BLOCK:
                 blocks.append("".join(buffered_chunks).encode(errors="replace"))
                 buffered_chunks.clear()
-            elapsed_ns = clock() - slice_start_ns
+            elapsed_ns = clock() - resumed_ns
             if elapsed_ns >= TIME_SLICE_NS:
                 self._stats.busy_ns += elapsed_ns
-                longest_slice_ns = max(longest_slice_ns, elapsed_ns)
+                longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
                 await asyncio.sleep(0)
-                slice_start_ns = clock()
+                resumed_ns = clock()
         blocks.append("".join(buffered_chunks).encode(errors="replace"))
-        elapsed_ns = clock() - slice_start_ns
+        elapsed_ns = clock() - resumed_ns
         self._stats.busy_ns += elapsed_ns
-        self._stats.longest_slice_ns = max(longest_slice_ns, elapsed_ns)
+        self._stats.longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
         return blocks
 
 

@@ -1,6 +1,6 @@
 """Exports a stopped cluster into the empty directories of a single node. Deletes nothing from the cluster.
 
-Each log is built as by a new leader: it is restored at its checkpoint, the write-ahead logs are replayed, and all
+Each log is built as by a new leader: it is restored at its offloaded offset, the write-ahead logs are replayed, and all
 remote segments are downloaded. No broker starts on incomplete directories, and a repeated export empties them.
 """
 
@@ -16,8 +16,8 @@ from functools import partial
 from itertools import cycle
 from typing import Final
 
-from odradek.broker.cluster.catalog.checkpoint_state import restore_log
 from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import StoredPartition
@@ -39,8 +39,8 @@ from odradek.broker.tools.tiered.directories import TargetDirs
 from odradek.broker.tools.tiered.inventory import DATA_CONCURRENCY, Progress, ProgressCounter
 from odradek.broker.tools.tiered.restore import write_metadata_log
 from odradek.config.builders import build_broker_config, cordoned_log_dirs
+from odradek.config.constants import LONG_MAX
 from odradek.config.resolver import ConfigResolver
-from odradek.config.views import LONG_MAX
 from odradek.storage.checkpoints.checkpoint_file import write_leader_epochs, write_offsets
 from odradek.storage.dirs.loader import CHECKPOINT_FILES
 from odradek.storage.dirs.log_dir import LogDir

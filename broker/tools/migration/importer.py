@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from odradek.broker.cluster.catalog.packs import Slice, upload_slices
+from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH
-from odradek.broker.cluster.database import PartitionCheckpoint
+from odradek.broker.cluster.database import OffloadedState
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.startup import claim_store
 from odradek.broker.cluster.writer import NewObject
@@ -171,12 +171,12 @@ class ClusterImport:
     async def _upload(
         self, context: ClusterContext, logs: Sequence[SourceLog], uploaded: dict[TopicIdPartition, int]
     ) -> None:
-        def plan() -> Iterator[Slice]:
-            return (source for log in logs for source in log.plan_slices(uploaded[log.id]))
+        def plan() -> Iterator[PlannedSegment]:
+            return (source for log in logs for source in log.plan_segments(uploaded[log.id]))
 
         with self._progress("uploading", sum(source.batches.size for source in plan())) as counter:
-            for slices in _group_slices(plan()):
-                async with upload_slices(context, slices) as packs:
+            for planned in _group_segments(plan()):
+                async with upload_segments(context, planned) as packs:
                     await _commit(context, packs.objects, packs.segments)
                 counter.advance(sum(segment.size for segment in packs.segments))
 
@@ -194,9 +194,9 @@ def _groups(logs: Sequence[SourceLog]) -> Iterator[Sequence[SourceLog]]:
     return (logs[start : start + MAX_PARTITIONS_PER_STEP] for start in range(0, len(logs), MAX_PARTITIONS_PER_STEP))
 
 
-def _group_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
+def _group_segments(planned: Iterator[PlannedSegment]) -> Iterator[list[PlannedSegment]]:
     group, size = [], 0
-    for source in slices:
+    for source in planned:
         group.append(source)
         size += source.batches.size
         if size >= MAX_BYTES_PER_COMMIT or len(group) >= MAX_SEGMENTS_PER_COMMIT:
@@ -207,16 +207,16 @@ def _group_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
 
 
 async def _commit(context: ClusterContext, objects: Sequence[NewObject], segments: Sequence[RemoteSegment]) -> None:
-    await context.database.commit_checkpoint(objects=objects, segments=segments, checkpoints=(), trim_sequence=0)
+    await context.database.commit_offload(objects=objects, segments=segments, states=(), trim_sequence=0)
 
 
 async def _store_states(context: ClusterContext, logs: Sequence[SourceLog]) -> None:
-    database, checkpoints = context.database, []
+    database, states = context.database, []
     stored = await database.read_partitions([log.id for log in logs])
     for log in logs:
         state = log.read_state(stored[log.id].segments, SystemClock().now_ms())
-        checkpoints.append(PartitionCheckpoint(log.id, -1, log.end_offset, encode_stored_state(state)))
-    await database.commit_checkpoint(objects=(), segments=(), checkpoints=checkpoints, trim_sequence=0)
+        states.append(OffloadedState(log.id, -1, log.end_offset, encode_stored_state(state)))
+    await database.commit_offload(objects=(), segments=(), states=states, trim_sequence=0)
     await database.release_partitions({log.id: log.end_offset for log in logs})
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 
 from odradek._platform import usable_cpu_count
-from odradek.broker.cluster.catalog.packs import Slice
+from odradek.broker.cluster.catalog.packs import PlannedSegment
 from odradek.broker.cluster.startup import describe_topic_defaults
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage
@@ -89,8 +89,8 @@ class SourceLog:
         first_offset = min(kept[0].base_offset, local_start_offset) if kept else local_start_offset
         return replace(self, tiered_segments=kept, log_start_offset=max(self.log_start_offset, first_offset))
 
-    def plan_slices(self, start_offset: int) -> Iterator[Slice]:
-        """Yield one slice for each local segment that has retained offsets from the batch at `start_offset` on."""
+    def plan_segments(self, start_offset: int) -> Iterator[PlannedSegment]:
+        """Plan a remote segment for each local one that has retained offsets from the batch at `start_offset` on."""
         for base_offset, end_offset in zip(self.base_offsets, [*self.base_offsets[1:], self.end_offset], strict=True):
             if end_offset <= max(base_offset, start_offset, self.log_start_offset):
                 continue
@@ -103,7 +103,7 @@ class SourceLog:
             offsets = OffsetRange(max(base_offset, start_offset), end_offset)
             batches = FileUpload(self.fs, path, size, offsets, self.epochs, start_position=position)
             index_path = path.removesuffix(names.LOG_SUFFIX) + names.TXN_INDEX_SUFFIX
-            yield Slice(self.id, batches, self.fs.read_file(index_path) if self.fs.exists(index_path) else b"")
+            yield PlannedSegment(self.id, batches, self.fs.read_file(index_path) if self.fs.exists(index_path) else b"")
 
     def read_state(self, segments: Sequence[RemoteSegment], now_ms: int) -> StoredState:
         """Return the state at the log end, given all the partition's segments in the cluster."""

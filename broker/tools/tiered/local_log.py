@@ -19,7 +19,8 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.repair.plan import Change
 from odradek.broker.tools.tiered.inventory import DAMAGE, fetch_chunk, fetch_read_index, read_section
 from odradek.broker.tools.tiered.plan import DAMAGED, PartitionPlan
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.control import build_marker
 from odradek.storage.checkpoints.checkpoint_file import write_leader_epochs
 from odradek.storage.env.clock import Clock, SystemRng

@@ -358,7 +358,7 @@ class BrokerRow(NamedTuple):
 
 
 class ClusterSummary(NamedTuple):
-    """The brokers of a cluster, and this broker's read lease, write-ahead log (WAL) and checkpoints."""
+    """The brokers of a cluster, and this broker's read lease, write-ahead log (WAL) and offloads."""
 
     brokers: tuple[BrokerRow, ...]
     is_database_available: bool
@@ -366,7 +366,7 @@ class ClusterSummary(NamedTuple):
     wal_size_bytes: int
     wal_max_bytes: int
     is_wal_full: bool
-    checkpoint_age_seconds: float
+    offload_age_seconds: float
 
 
 class Overview(NamedTuple):

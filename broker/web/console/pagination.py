@@ -130,7 +130,7 @@ def paginate(
     matches = [row for row in all_rows if search_text in get_name(row).casefold()] if search_text else all_rows
     page_count = max(-(-len(matches) // ROWS_PER_PAGE), 1)
     page = min(query.page, page_count)
-    page_rows = sorted_slice(matches, sort_keys[query.sort], (page - 1) * ROWS_PER_PAGE, ROWS_PER_PAGE)
+    page_rows = sorted_range(matches, sort_keys[query.sort], (page - 1) * ROWS_PER_PAGE, ROWS_PER_PAGE)
     return ResultPage(
         rows=page_rows,
         total=len(all_rows),
@@ -140,7 +140,7 @@ def paginate(
     )
 
 
-def sorted_slice(rows: Sequence[Row], key: SortKey, first: int, count: int) -> tuple[Row, ...]:
+def sorted_range(rows: Sequence[Row], key: SortKey, first: int, count: int) -> tuple[Row, ...]:
     """Return the equivalent of `sorted(rows, key=key)[first : first + count]`.
 
     A single large sort would hold the GIL throughout and so block the event loop, even from an executor thread. The
@@ -155,9 +155,9 @@ def sorted_slice(rows: Sequence[Row], key: SortKey, first: int, count: int) -> t
 def top_topics(rows: Sequence[TopicRow], count: int) -> tuple[TopicRow, ...]:
     """Return up to `count` topics: those with offline partitions first, then the busiest and largest."""
     default_key = TOPIC_SORT_KEYS["traffic"]
-    return sorted_slice(rows, lambda row: (not row.offline_count, default_key(row)), 0, count)
+    return sorted_range(rows, lambda row: (not row.offline_count, default_key(row)), 0, count)
 
 
 def top_groups(rows: Sequence[GroupRow], count: int) -> tuple[GroupRow, ...]:
     """Return up to `count` groups, highest lag first."""
-    return sorted_slice(rows, GROUP_SORT_KEYS["lag"], 0, count)
+    return sorted_range(rows, GROUP_SORT_KEYS["lag"], 0, count)

@@ -29,7 +29,7 @@ from odradek.broker.web.console.pagination import (
     paginate,
     parse_list_query,
     parse_params,
-    sorted_slice,
+    sorted_range,
 )
 from odradek.broker.web.console.peers import read_from, read_from_all
 from odradek.broker.web.console.readers.groups import (
@@ -252,7 +252,7 @@ async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQu
     """Ask the leaders for the ages of the next records of the rows on the page, and of those with the most lag."""
 
     def select_rows() -> list[OffsetRow]:
-        largest = sorted_slice(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
+        largest = sorted_range(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
         candidates = dict.fromkeys((*_paginate_offsets(detail.offsets, query).rows, *largest))
         return [row for row in candidates if (row.lag or 0) > 0][:MAX_TIMESTAMP_LOOKUPS]
 

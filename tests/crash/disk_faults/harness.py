@@ -31,7 +31,7 @@ NO_PERIODIC_CHECKPOINTS = {
 }
 
 
-class Writer:
+class TrackingProducer:
     """An idempotent producer for one partition that tracks its acknowledged records."""
 
     def __init__(self, client: RawClient, partition: int, topic: str = TOPIC) -> None:
@@ -89,7 +89,7 @@ class Writer:
 
 
 class DiskFaultHarness:
-    """A broker process, its faulty disk and one writer per partition."""
+    """A broker process, its faulty disk and one producer per partition."""
 
     def __init__(self, root: Path, disk: LoopDisk | InjectedDisk) -> None:
         self.disk = disk
@@ -98,7 +98,7 @@ class DiskFaultHarness:
         self.broker = BrokerProcess(root / "broker", {"log.dirs": f"{self.good},{self.bad}", **NO_PERIODIC_CHECKPOINTS})
         # An error in the log must mention one of these.
         self.expected_errors = [str(disk.path), "partition logs are missing"]
-        self.writers: dict[int, Writer] = {}
+        self.producers: dict[int, TrackingProducer] = {}
         self.client: RawClient
 
     def use_mount_point(self) -> None:
@@ -108,20 +108,22 @@ class DiskFaultHarness:
         self.broker.properties["log.dirs"] = f"{self.good},{self.bad}"
 
     def start(self, properties: Mapping[str, str] = {}, **configs: str) -> None:
-        """Start the broker and create the topic, with a writer for each partition."""
+        """Start the broker and create the topic, with a producer for each partition."""
         self.broker.properties.update(properties)
         self.broker.start()
         self.connect()
         self.client.create_topic(TOPIC, PARTITIONS, **configs)
-        self.writers = {index: Writer(self.client, index) for index in range(PARTITIONS)}
-        assert len(self.writers_in(self.bad)) == len(self.writers_in(self.good)) == PARTITIONS // 2
+        self.producers = {index: TrackingProducer(self.client, index) for index in range(PARTITIONS)}
+        assert len(self.producers_in(self.bad)) == len(self.producers_in(self.good)) == PARTITIONS // 2
 
-    def start_filled(self, properties: Mapping[str, str] = {}, *, count: int = 5, **configs: str) -> list[Writer]:
-        """Start the broker, send records to every partition and return the writers on the faulty disk."""
+    def start_filled(
+        self, properties: Mapping[str, str] = {}, *, count: int = 5, **configs: str
+    ) -> list[TrackingProducer]:
+        """Start the broker, send records to every partition and return the producers on the faulty disk."""
         self.start(properties, **configs)
-        for writer in self.writers.values():
-            writer.send_many(self.client, count)
-        return self.writers_in(self.bad)
+        for producer in self.producers.values():
+            producer.send_many(self.client, count)
+        return self.producers_in(self.bad)
 
     def connect(self) -> None:
         self.client = RawClient((self.broker.host, self.broker.port))
@@ -130,59 +132,59 @@ class DiskFaultHarness:
         """Restart after a repair and verify that every partition has a leader and its acknowledged records."""
         self.broker.start()
         self.connect()
-        for index in self.writers:
+        for index in self.producers:
             eventually(lambda index=index: self.client.list_offset(TOPIC, -1, index).error_code == 0)
-        for writer in self.writers.values():
-            writer.check_with_retry(self.client)
+        for producer in self.producers.values():
+            producer.check_with_retry(self.client)
 
-    def writers_in(self, directory: Path) -> list[Writer]:
-        """Return the writers of the partitions in a directory."""
-        return [self.writers[int(path.name.removeprefix("t-"))] for path in sorted(directory.glob("t-?"))]
+    def producers_in(self, directory: Path) -> list[TrackingProducer]:
+        """Return the producers of the partitions in a directory."""
+        return [self.producers[int(path.name.removeprefix("t-"))] for path in sorted(directory.glob("t-?"))]
 
     def assert_bad_dir_offline(
-        self, offline_writers: Sequence[Writer], reason: str, error_code: int = KAFKA_STORAGE_ERROR
+        self, offline_producers: Sequence[TrackingProducer], reason: str, error_code: int = KAFKA_STORAGE_ERROR
     ) -> None:
         """Assert through requests, metadata, metrics and logs that only the faulty directory is offline."""
-        eventually(lambda: self.metric("kafka_server_replicamanager_offlinereplicacount") == len(offline_writers))
+        eventually(lambda: self.metric("kafka_server_replicamanager_offlinereplicacount") == len(offline_producers))
         assert self.metric("kafka_log_logmanager_offlinelogdirectorycount") == 1
         assert self.metric(f'kafka_log_logmanager_logdirectoryoffline{{logDirectory="{self.bad}"}}') == 1
-        partitions = {writer.partition for writer in offline_writers}
+        partitions = {producer.partition for producer in offline_producers}
         eventually(lambda: self.leaderless() == partitions)
         assert {entry.log_dir: entry.error_code for entry in self.describe_log_dirs()} == {
             str(self.good): 0,
             str(self.bad): KAFKA_STORAGE_ERROR,
         }
-        for index, writer in self.writers.items():
+        for index, producer in self.producers.items():
             code = self.client.list_offset(TOPIC, -1, index).error_code
             fetched = self.client.fetch(TOPIC, 0, index).error_code
             if index in partitions:
-                assert (writer.send(self.client), code, fetched) == (error_code,) * 3
+                assert (producer.send(self.client), code, fetched) == (error_code,) * 3
             else:
-                writer.send_many(self.client, 3)
-                writer.check(self.client)
+                producer.send_many(self.client, 3)
+                producer.check(self.client)
         (line,) = [line for line in self.broker.log_text().splitlines() if "log directory offline" in line]
         assert f"dir={self.bad} " in line and reason in line
 
-    def assert_write_takes_dir_offline(self, offline_writers: Sequence[Writer], reason: str) -> None:
+    def assert_write_takes_dir_offline(self, offline_producers: Sequence[TrackingProducer], reason: str) -> None:
         """Assert that producing to the faulty disk fails and takes its directory offline."""
-        assert offline_writers[0].send_until_error(self.client) == KAFKA_STORAGE_ERROR
-        self.assert_bad_dir_offline(offline_writers, reason)
+        assert offline_producers[0].send_until_error(self.client) == KAFKA_STORAGE_ERROR
+        self.assert_bad_dir_offline(offline_producers, reason)
 
-    def assert_bad_dir_full(self, writers: Sequence[Writer]) -> None:
+    def assert_bad_dir_full(self, producers: Sequence[TrackingProducer]) -> None:
         """Assert that only the faulty directory rejects records, and that it stays online and readable."""
-        for writer in writers:
-            assert writer.send_until_error(self.client) == KAFKA_STORAGE_ERROR
-            writer.check(self.client)
+        for producer in producers:
+            assert producer.send_until_error(self.client) == KAFKA_STORAGE_ERROR
+            producer.check(self.client)
         assert self.metric("odradek_log_dir_full") == 1
         assert self.metric("kafka_log_logmanager_offlinelogdirectorycount") == 0
-        for writer in self.writers_in(self.good):
-            writer.check_with_retry(self.client)
+        for producer in self.producers_in(self.good):
+            producer.check_with_retry(self.client)
 
     def assert_recovers(self) -> None:
         """Assert that all partitions accept records without a restart, and that the files are intact at shutdown."""
         eventually(lambda: self.broker.http_get("/healthz").strip() == "ok")
-        for writer in self.writers.values():
-            writer.check_with_retry(self.client)
+        for producer in self.producers.values():
+            producer.check_with_retry(self.client)
         self.client.close()
         assert self.broker.stop() == 0
         assert (self.bad / CLEAN_SHUTDOWN_FILE).exists()

@@ -17,66 +17,66 @@ FLUSHED = {"log.flush.interval.messages": "1"}  # acknowledged records survive a
 
 
 def test_read_only_file_system_goes_offline_on_write(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled(count=10)
+    offline_producers = harness.start_filled(count=10)
     harness.disk.make_read_only()
-    harness.assert_write_takes_dir_offline(offline_writers, READ_ONLY)
+    harness.assert_write_takes_dir_offline(offline_producers, READ_ONLY)
     harness.stop()
 
 
 def test_idle_read_only_file_system_still_serves_reads(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled(count=2)
+    offline_producers = harness.start_filled(count=2)
     harness.disk.make_read_only()
-    for writer in offline_writers:
-        writer.check(harness.client)
+    for producer in offline_producers:
+        producer.check(harness.client)
     harness.stop()
 
 
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_failed_fsync_is_reported_to_producer_and_not_retried(harness: DiskFaultHarness, preallocate: str) -> None:
-    offline_writers = harness.start_filled(FLUSHED, preallocate=preallocate)
+    offline_producers = harness.start_filled(FLUSHED, preallocate=preallocate)
     harness.disk.break_writes()
-    harness.assert_write_takes_dir_offline(offline_writers, IO_ERROR)
+    harness.assert_write_takes_dir_offline(offline_producers, IO_ERROR)
     harness.repair_and_restart(harness.disk.repair)
 
 
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_flushed_records_survive_power_failure(harness: DiskFaultHarness, preallocate: str) -> None:
-    offline_writers = harness.start_filled(FLUSHED, count=30, preallocate=preallocate, segment_bytes=str(MIB))
+    offline_producers = harness.start_filled(FLUSHED, count=30, preallocate=preallocate, segment_bytes=str(MIB))
     harness.disk.power_off()
-    harness.assert_write_takes_dir_offline(offline_writers, IO_ERROR)
+    harness.assert_write_takes_dir_offline(offline_producers, IO_ERROR)
     harness.repair_and_restart(harness.disk.repair)
 
 
 def test_failed_uncached_read_takes_directory_offline(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled(FLUSHED)
-    cold = offline_writers[0]
+    offline_producers = harness.start_filled(FLUSHED)
+    cold = offline_producers[0]
     harness.disk.drop_cached(newest_file(harness.bad / f"t-{cold.partition}", ".log"))
     harness.disk.break_device()
     with pytest.raises(ConnectionClosed):  # the response was already partially sent
         harness.client.fetch("t", 0, cold.partition)
     harness.connect()
-    harness.assert_bad_dir_offline(offline_writers, IO_ERROR)
+    harness.assert_bad_dir_offline(offline_producers, IO_ERROR)
     harness.repair_and_restart(harness.disk.repair)
 
 
 def test_read_error_during_recovery_takes_directory_offline(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled(FLUSHED)
+    offline_producers = harness.start_filled(FLUSHED)
     harness.broker.kill()
-    harness.disk.drop_cached(newest_file(harness.bad / f"t-{offline_writers[1].partition}", ".log"))
+    harness.disk.drop_cached(newest_file(harness.bad / f"t-{offline_producers[1].partition}", ".log"))
     harness.disk.break_device()
     harness.broker.start()
     harness.connect()
-    harness.assert_bad_dir_offline(offline_writers, IO_ERROR, NOT_LEADER_OR_FOLLOWER)
+    harness.assert_bad_dir_offline(offline_producers, IO_ERROR, NOT_LEADER_OR_FOLLOWER)
     harness.repair_and_restart(harness.disk.repair)
 
 
 def test_read_only_directory_is_offline_at_startup(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled()
+    offline_producers = harness.start_filled()
     assert (harness.client.close(), harness.broker.stop()) == (None, 0)
     harness.disk.make_read_only()
     harness.broker.start()
     harness.connect()
-    harness.assert_bad_dir_offline(offline_writers, READ_ONLY, NOT_LEADER_OR_FOLLOWER)
+    harness.assert_bad_dir_offline(offline_producers, READ_ONLY, NOT_LEADER_OR_FOLLOWER)
     harness.client.close()
     assert harness.broker.stop() == 0
     harness.disk.repair()
@@ -87,12 +87,12 @@ def test_read_only_directory_is_offline_at_startup(harness: DiskFaultHarness) ->
 def test_unmounted_file_system_goes_offline(harness: DiskFaultHarness, is_idle: bool) -> None:
     """Nothing may be created in the empty mount point, which is on a different disk."""
     harness.use_mount_point()
-    offline_writers = harness.start_filled()
+    offline_producers = harness.start_filled()
     harness.disk.detach()
     if not is_idle:
         harness.client.create_topic("new", 8)
         assert len(list(harness.good.glob("new-?"))) == 8
-    harness.assert_bad_dir_offline(offline_writers, "was removed or replaced")
+    harness.assert_bad_dir_offline(offline_producers, "was removed or replaced")
     harness.stop()
     assert list(harness.disk.path.iterdir()) == []
     harness.disk.repair()
@@ -100,8 +100,8 @@ def test_unmounted_file_system_goes_offline(harness: DiskFaultHarness, is_idle: 
 
 
 def test_removed_directory_goes_offline(harness: DiskFaultHarness) -> None:
-    offline_writers = harness.start_filled({"log.segment.bytes": str(MIB)})
+    offline_producers = harness.start_filled({"log.segment.bytes": str(MIB)})
     shutil.rmtree(harness.bad)
-    harness.assert_write_takes_dir_offline(offline_writers, "")
+    harness.assert_write_takes_dir_offline(offline_producers, "")
     harness.stop()
     assert not harness.bad.exists()

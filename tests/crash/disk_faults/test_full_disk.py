@@ -15,44 +15,44 @@ NO_RESERVE = {"odradek.log.dir.min.free.bytes": "0"}
 
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_produce_to_full_disk_fails_without_data_loss(harness: DiskFaultHarness, preallocate: str) -> None:
-    writers = harness.start_filled(count=20, preallocate=preallocate, segment_bytes=str(MIB))
+    producers = harness.start_filled(count=20, preallocate=preallocate, segment_bytes=str(MIB))
     harness.disk.fill(leave_bytes=MIB // 2)
-    for writer in harness.writers_in(harness.good):
-        writer.send_many(harness.client, 5)
-    harness.assert_bad_dir_full(writers)
+    for producer in harness.producers_in(harness.good):
+        producer.send_many(harness.client, 5)
+    harness.assert_bad_dir_full(producers)
     harness.disk.free()
     harness.assert_recovers()
 
 
 def test_roll_on_full_disk_loses_no_data(harness: DiskFaultHarness) -> None:
-    writers = harness.start_filled(count=10, segment_bytes=str(MIB))
+    producers = harness.start_filled(count=10, segment_bytes=str(MIB))
     harness.disk.exhaust_inodes()
-    harness.assert_bad_dir_full(writers)
+    harness.assert_bad_dir_full(producers)
     harness.disk.free()
     harness.assert_recovers()
 
 
 def test_checkpoint_on_full_disk_uses_emergency_space(harness: DiskFaultHarness) -> None:
     harness.start({"replica.high.watermark.checkpoint.interval.ms": "100", **NO_RESERVE})
-    writers = harness.writers_in(harness.bad)
-    writers[0].send_many(harness.client, 1, size=10)
-    eventually(lambda: f"{TOPIC} {writers[0].partition} 1" in (harness.bad / HIGH_WATERMARKS).read_text())
+    producers = harness.producers_in(harness.bad)
+    producers[0].send_many(harness.client, 1, size=10)
+    eventually(lambda: f"{TOPIC} {producers[0].partition} 1" in (harness.bad / HIGH_WATERMARKS).read_text())
     harness.disk.fill()
     # This record fits into an already allocated block, but the checkpoint that follows needs a new one.
-    writers[0].send_many(harness.client, 1, size=10)
-    eventually(lambda: f"{TOPIC} {writers[0].partition} 2" in (harness.bad / HIGH_WATERMARKS).read_text())
-    harness.assert_bad_dir_full(writers)
+    producers[0].send_many(harness.client, 1, size=10)
+    eventually(lambda: f"{TOPIC} {producers[0].partition} 2" in (harness.bad / HIGH_WATERMARKS).read_text())
+    harness.assert_bad_dir_full(producers)
     harness.disk.free()
     harness.assert_recovers()
 
 
 def test_topic_is_created_in_other_directory_when_inodes_run_out(harness: DiskFaultHarness) -> None:
     harness.start()
-    writers = harness.writers_in(harness.bad)
+    producers = harness.producers_in(harness.bad)
     harness.disk.exhaust_inodes()
     harness.client.create_topic("new", 4)
     assert len(list(harness.good.glob("new-?"))) == 4
-    harness.assert_bad_dir_full(writers)
+    harness.assert_bad_dir_full(producers)
     for index in range(4):
         assert harness.client.append("new", batches.from_values("v"), index) == 0
     harness.disk.free()
@@ -68,7 +68,7 @@ def test_compaction_on_full_disk_is_retried_and_keeps_directory_online(harness: 
         segment_bytes=str(MIB),
         min_cleanable_dirty_ratio="1",
     )
-    compacted = harness.writers_in(harness.bad)[0]
+    compacted = harness.producers_in(harness.bad)[0]
     harness.disk.fill(leave_bytes=3 * MIB)
     compacted.send_many(harness.client, 40)
     # Wait for the background work after the rolls, which would also fail on a full disk.
@@ -90,17 +90,17 @@ def test_compaction_on_full_disk_is_retried_and_keeps_directory_online(harness: 
 
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_broker_starts_on_full_disk_and_deleting_topic_frees_it(harness: DiskFaultHarness, is_clean: bool) -> None:
-    writers = harness.start_filled({"metadata.log.dir": str(harness.bad), "log.segment.delete.delay.ms": "0"})
+    producers = harness.start_filled({"metadata.log.dir": str(harness.bad), "log.segment.delete.delay.ms": "0"})
     log_dirs.create_in(harness.client, "large", harness.bad)
     for _ in range(8):
         harness.client.append("large", batches.from_values(bytes(1_000_000)))
     harness.disk.fill()
-    harness.assert_bad_dir_full(writers)
+    harness.assert_bad_dir_full(producers)
     harness.broker.stop() if is_clean else harness.broker.kill()
     harness.disk.fill()
     harness.broker.start()
     harness.connect()
-    harness.assert_bad_dir_full(writers)
+    harness.assert_bad_dir_full(producers)
     harness.disk.fill()
     harness.client.delete_topic("large")
     harness.assert_recovers()

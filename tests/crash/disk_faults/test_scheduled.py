@@ -22,17 +22,17 @@ def now_ms() -> int:
 def test_pending_records_in_failed_directory_are_delivered_after_repair(
     harness: DiskFaultHarness, fault: str, repair: str
 ) -> None:
-    offline_writers = harness.start_filled(FLUSHED, count=3, delivery_mode="scheduled")
+    offline_producers = harness.start_filled(FLUSHED, count=3, delivery_mode="scheduled")
     due_ms = now_ms() + DELAY_MS
     pending = batches.build([batches.Record(b"pending", timestamp=due_ms)])
-    offsets = {index: harness.client.append(TOPIC, pending, index) for index in harness.writers}
+    offsets = {index: harness.client.append(TOPIC, pending, index) for index in harness.producers}
     getattr(harness.disk, fault)()
-    offline_writers[0].send_until_error(harness.client)
-    eventually(lambda: harness.leaderless() == {writer.partition for writer in offline_writers})
-    for writer in harness.writers_in(harness.good):
-        end_offset = harness.client.end_offset(TOPIC, writer.partition)
-        assert end_offset == offsets[writer.partition] or now_ms() >= due_ms
-        eventually(lambda index=writer.partition: harness.client.end_offset(TOPIC, index) == offsets[index] + 1)
+    offline_producers[0].send_until_error(harness.client)
+    eventually(lambda: harness.leaderless() == {producer.partition for producer in offline_producers})
+    for producer in harness.producers_in(harness.good):
+        end_offset = harness.client.end_offset(TOPIC, producer.partition)
+        assert end_offset == offsets[producer.partition] or now_ms() >= due_ms
+        eventually(lambda index=producer.partition: harness.client.end_offset(TOPIC, index) == offsets[index] + 1)
         assert now_ms() >= due_ms
     harness.stop()
     getattr(harness.disk, repair)()

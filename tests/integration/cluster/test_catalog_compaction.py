@@ -11,7 +11,7 @@ import pytest
 from odradek.broker.cluster.catalog import hydration
 from odradek.broker.cluster.catalog.compaction import MERGE_COUNT, CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
-from odradek.broker.cluster.catalog.packs import plan_slices, upload_slices
+from odradek.broker.cluster.catalog.packs import plan_segments, upload_segments
 from odradek.broker.cluster.context import OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.protocol.records.builder import build_batch
@@ -20,7 +20,7 @@ from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin, TopicPartition
-from tests.integration.cluster.test_checkpoints import CACHE, Node, TakeOver, take_over
+from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
 from tests.support.remote_reader import wait_for
 from tests.support.sim.compaction import clean, plan_cleaning, stored_batches
 from tests.support.sim.logs import (
@@ -57,8 +57,8 @@ class Leader:
     async def put(self, key: bytes, value: bytes | None, **fields: int) -> None:
         await self.node.append(self.owned, bytes(build_batch([(key, value, (), NOW)], **fields)))
 
-    async def checkpoint(self) -> None:
-        await self.node.checkpointer.checkpoint([self.owned])
+    async def offload(self) -> None:
+        await self.node.offloader.offload([self.owned])
 
     def clean(self) -> bool:
         result = clean(self.log, self.node.host.fs, self.node.host.clock, self.cleaner_offsets.get(self.log.tp))
@@ -73,7 +73,7 @@ class Leader:
     async def check_catalog(self) -> None:
         stored = (await self.node.database.read_partitions([self.owned.id]))[self.owned.id]
         assert sorted(stored.segments, key=lambda row: row.base_offset) == list(self.owned.remote)
-        assert self.owned.remote.covers(self.log.log_start_offset, self.owned.checkpoint_offset)
+        assert self.owned.remote.covers(self.log.log_start_offset, self.owned.offloaded_offset)
 
 
 def read_committed_table(log: PartitionLog) -> dict[bytes, bytes]:
@@ -107,24 +107,24 @@ async def test_failover_at_any_point_of_compaction_keeps_the_latest_values(take_
             await leader.put(key, value, base_sequence=sequence, is_transactional=True, **producer)
             sequence += 1
             if rng.random() < 0.3:
-                await leader.checkpoint()
+                await leader.offload()
             marker = build_marker(is_abort=is_abort, timestamp=NOW, coordinator_epoch=0, **producer)
             await leader.node.append(leader.owned, bytes(marker), AppendOrigin.COORDINATOR)
             if not is_abort:
                 model[key] = value
         if rng.random() < 0.8:
-            await leader.checkpoint()
+            await leader.offload()
         leader.clean()
         for _ in range(rng.choice([0, 1, 3, 100, 100])):
             await leader.uploader.run_once()
         if rng.random() < 0.5:
-            await leader.checkpoint()
+            await leader.offload()
             await leader.check_catalog()
             interrupted_count += bool(leader.log.state.outdated_offsets)
             leader = await Leader.open(take_over)
         assert read_committed_table(leader.log) == {key: value for key, value in model.items() if value}, step
     await leader.upload_all()
-    await leader.checkpoint()
+    await leader.offload()
     leader.clean()
     await leader.upload_all()
     await leader.check_catalog()
@@ -137,14 +137,14 @@ async def test_cleaner_offset_is_inherited_only_with_the_cleaned_records(take_ov
     leader = await Leader.open(take_over)
     for number in range(40):
         await leader.put(b"%d" % (number % 5), bytes(100))
-    assert not leader.clean(), "nothing is checkpointed"
-    await leader.checkpoint()
+    assert not leader.clean(), "nothing is offloaded"
+    await leader.offload()
     for is_uploaded in (False, True):
         assert leader.clean()
         assert plan_cleaning(leader.log, NOW, 0) is None, "the catalog is outdated"
         cleaner_offset = leader.cleaner_offsets[leader.log.tp]
         await (leader.upload_all() if is_uploaded else leader.uploader.run_once())
-        await leader.checkpoint()
+        await leader.offload()
         leader = await Leader.open(take_over)
         first_dirty_offset = leader.log.compaction.compute_dirty_range(None, NOW).first_dirty_offset
         assert first_dirty_offset == (cleaner_offset if is_uploaded else 0)
@@ -154,7 +154,7 @@ async def test_cleaned_segments_are_not_evicted_before_their_upload(take_over: T
     leader = await Leader.open(take_over, "changelog")  # a coordinator's topic is never evicted
     for _ in range(20):
         await leader.put(b"k", bytes(100))
-    await leader.checkpoint()
+    await leader.offload()
     assert leader.clean()
     leader.log.config = CACHE
     assert run_retention(leader.log, NOW) == 0
@@ -163,12 +163,12 @@ async def test_cleaned_segments_are_not_evicted_before_their_upload(take_over: T
     await leader.check_catalog()
 
 
-async def test_small_slices_of_the_active_segment_are_merged(take_over: TakeOver) -> None:
+async def test_small_segments_of_the_active_segment_are_merged(take_over: TakeOver) -> None:
     leader = await Leader.open(take_over)
     leader.log.config = replace(COMPACTED, segment_bytes=1 << 20)
     for number in range(2 * MERGE_COUNT):
         await leader.put(b"%d" % number, b"v")
-        await leader.checkpoint()
+        await leader.offload()
         await leader.upload_all()
         assert len(leader.owned.remote) < MERGE_COUNT
     await leader.check_catalog()
@@ -180,7 +180,7 @@ async def test_rejected_replacement_changes_nothing(take_over: TakeOver) -> None
     leader = await Leader.open(take_over)
     for _ in range(20):
         await leader.put(b"k", bytes(100))
-    await leader.checkpoint()
+    await leader.offload()
     rows = list(leader.owned.remote)
     assert leader.clean()
     leader.node.store.before_put = lambda: leader.node.database.release_partitions({leader.owned.id: 0})
@@ -190,7 +190,7 @@ async def test_rejected_replacement_changes_nothing(take_over: TakeOver) -> None
     await leader.check_catalog()
 
 
-async def test_topic_that_becomes_compacted_is_hydrated_across_a_merged_slice(
+async def test_topic_that_becomes_compacted_is_hydrated_across_a_merged_segment(
     take_over: TakeOver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hydration, "SCAN_INTERVAL_S", 0.01)
@@ -198,11 +198,11 @@ async def test_topic_that_becomes_compacted_is_hydrated_across_a_merged_slice(
     owned = await node.open(config=replace(CACHE, segment_bytes=1 << 20))
     for _ in range(20):
         await node.append(owned, batch())
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     whole, content = list(owned.remote), read_all(owned.partition.log)
-    # Split the slice, hydrate only its second half, and restore it: it now crosses the local log start.
-    halves = [source for ends in [(0, 10), (10, 20)] for source in plan_slices(owned.id, owned.partition.log, *ends)]
-    async with upload_slices(node.context, halves) as packs:
+    # Split the segment, hydrate only its second half, and restore it: it now crosses the local log start.
+    halves = [source for ends in [(0, 10), (10, 20)] for source in plan_segments(owned.id, owned.partition.log, *ends)]
+    async with upload_segments(node.context, halves) as packs:
         await node.database.replace_segments(objects=packs.objects, removed=whole, added=packs.segments)
     node = await take_over()
     leader = Leader(node, await node.open(config=replace(CACHE, delivery_mode="scheduled")))
@@ -234,7 +234,7 @@ async def test_hydration_rejects_damaged_downloads_and_builds_valid_indexes(
     owned = await node.open(INTERNAL, config)
     for number in range(7):
         await node.append(owned, batch(value=bytes(value_bytes), timestamp=NOW + number))
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     content, path = read_all(owned.partition.log), tmp_path / "store" / owned.remote.find(0).pack_key
     pack = path.read_bytes()
     path.write_bytes(pack[: len(content) - 5] + b"x" + pack[len(content) - 4 :])
@@ -260,7 +260,7 @@ async def test_scheduled_log_is_hydrated_from_its_watermark(take_over: TakeOver)
     owned, now_ms = await node.open(config=config), node.host.clock.now_ms()
     for delay_ms in [-9000] * 4 + [100_000, 100_000, 200_000]:
         await node.append(owned, batch(timestamp=now_ms + delay_ms))
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     node = await take_over()
     owned = await node.open(config=config)
     await LogHydrator(node.context).prepare_log(owned)
@@ -278,7 +278,7 @@ async def test_coordinator_topic_is_local_even_if_it_is_not_compacted(take_over:
     owned = await node.open(INTERNAL, CACHE)
     for _ in range(20):
         await node.append(owned, batch(value=bytes(100)))
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     content = read_all(owned.partition.log)
     node = await take_over()
     owned = await node.open(INTERNAL, CACHE)
@@ -296,7 +296,7 @@ async def test_lost_object_is_reported_once_and_delays_no_other_partition(
     for topic in ("damaged", "intact"):
         owned = await node.open(topic, COMPACTED)
         await node.append(owned, batch())
-        await node.checkpointer.checkpoint([owned])
+        await node.offloader.offload([owned])
     node = await take_over()
     damaged, intact = await node.open("damaged", COMPACTED), await node.open("intact", COMPACTED)
     (tmp_path / "store" / damaged.remote.find(0).pack_key).unlink()
@@ -315,7 +315,7 @@ async def test_only_hydration_for_the_cleaner_waits_for_free_space(
     for topic in ("t", INTERNAL):
         owned = await node.open(topic, COMPACTED)
         await node.append(owned, batch())
-        await node.checkpointer.checkpoint([owned])
+        await node.offloader.offload([owned])
     node, spare_bytes = await take_over(), 0
     compacted, internal = await node.open("t", COMPACTED), await node.open(INTERNAL, COMPACTED)
     hydrator = LogHydrator(node.context, lambda _: spare_bytes)

@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from odradek.broker.cluster.connection import DatabaseConnection
-from odradek.broker.cluster.database import ClusterDatabase, PartitionCheckpoint
+from odradek.broker.cluster.database import ClusterDatabase, OffloadedState
 from odradek.broker.cluster.errors import (
     ClusterError,
     DatabaseRegressed,
@@ -42,14 +42,14 @@ async def join(postgres: Postgres) -> AsyncIterator[Join]:
         database.close()
 
 
-async def checkpoint(database: ClusterDatabase, base: int, end: int, trim_sequence: int = 0) -> RemoteSegment:
+async def offload(database: ClusterDatabase, base: int, end: int, trim_sequence: int = 0) -> RemoteSegment:
     with database.writer.new_object("packs") as pack:
         segment_id = database.writer.next_segment_id()
         segment = RemoteSegment(PARTITION, segment_id, base, end, 7, ((1, base),), 90, 90, 10, 0, pack.key, b"aborts")
-        await database.commit_checkpoint(
+        await database.commit_offload(
             objects=[pack._replace(size=100)],
             segments=[segment],
-            checkpoints=[PartitionCheckpoint(PARTITION, 1, end, b"state")],
+            states=[OffloadedState(PARTITION, 1, end, b"state")],
             trim_sequence=trim_sequence,
         )
     return segment
@@ -125,8 +125,8 @@ async def test_ownership_passes_only_by_release_or_fencing(join: Join) -> None:
     with pytest.raises(PreconditionFailed):
         await first.release_partitions({PARTITION: 5})
     with pytest.raises(PreconditionFailed):
-        await checkpoint(second, 0, 5)
-    segment = await checkpoint(first, 0, 5)
+        await offload(second, 0, 5)
+    segment = await offload(first, 0, 5)
     assert await first.append_metadata(b"a", 0, 3, b"batch") and await first.append_metadata(b"a", 0, 3, b"batch")
     assert not await second.append_metadata(b"b", 0, 1, b"other")
     assert await second.read_metadata(0, 10) == [b"batch"]
@@ -142,13 +142,13 @@ async def test_ownership_passes_only_by_release_or_fencing(join: Join) -> None:
 async def test_garbage_is_what_no_partition_needs(join: Join) -> None:
     first, second = await join(1), await join(2)
     await first.acquire_partitions({PARTITION: 1}, 0)
-    oldest = await checkpoint(first, 0, 5)
+    oldest = await offload(first, 0, 5)
     with first.writer.new_object("wal") as wal_object:
         await first.commit_wal(1, b"directory", b"", [wal_object])
     await second.fence(first.writer.id, None)
     await second.acquire_partitions({PARTITION: 2}, 0)
     assert await collect_garbage(second, 0, 10) == []
-    newest = await checkpoint(second, 5, 9)
+    newest = await offload(second, 5, 9)
     await second.advance_log_starts({PARTITION: 6})
     assert await collect_garbage(second, 3_600_000, 10) == []
     assert await collect_garbage(second, 2**63 - 1, 10) == []

@@ -221,7 +221,7 @@ def test_broker_with_a_failed_log_directory_fences_itself(cluster: Cluster, uniq
     assert_all_contain(cluster, unique, [b"record"])
 
 
-def test_last_broker_checkpoints_and_releases(cluster: Cluster, unique: str) -> None:
+def test_last_broker_offloads_and_releases(cluster: Cluster, unique: str) -> None:
     cluster.create_topic(unique, PARTITION_COUNT)
     append_to_all(cluster, unique, "record")
     assert_all_contain(cluster, unique, [b"record"])

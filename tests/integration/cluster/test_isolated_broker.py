@@ -68,7 +68,7 @@ def test_idle_peer_takes_over(
         with connect(first) as client:
             client.create_topic("a")
         with EmbeddedBroker(cluster.properties | {"node.id": "2"}, in_process=True) as second:
-            with unmount_store(cluster):  # the record is committed, but not checkpointed
+            with unmount_store(cluster):  # the record is committed, but not offloaded
                 check_takeover(first, second)
             eventually(lambda: count_brokers(first) == 2, timeout_s=TIMEOUT_S)
             with reject_commits(cluster):  # the record is never committed

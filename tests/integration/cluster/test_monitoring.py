@@ -82,7 +82,7 @@ def test_each_series_comes_from_one_broker(cluster: Cluster) -> None:
         assert set(values(cluster, name)) == {0}, name
 
 
-def test_cluster_metrics_follow_writes_and_checkpoints(cluster: Cluster) -> None:
+def test_cluster_metrics_follow_writes_and_offloads(cluster: Cluster) -> None:
     assert (
         values(cluster, "odradek_cluster_lease_held")
         == values(cluster, "odradek_cluster_postgres_available")

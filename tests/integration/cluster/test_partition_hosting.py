@@ -298,7 +298,7 @@ def test_moves_under_load_neither_lose_nor_repeat_nor_reorder_records(cluster: C
         assert read_values(client, "busy") == sent
 
 
-def test_two_failovers_before_a_checkpoint_lose_nothing(cluster_factory: ClusterFactory) -> None:
+def test_two_failovers_before_an_offload_lose_nothing(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory({**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "1000000"})
     history, large = History("t"), batches.of_size(900_000)
     with create_on(cluster, "t", 3) as client:
@@ -307,7 +307,7 @@ def test_two_failovers_before_a_checkpoint_lose_nothing(cluster_factory: Cluster
         history.extend(client, 2)
     with create_on(cluster, "trimmed", 1, 2, 3) as client:
         client.append("trimmed", batches.from_values("a", "b", "c"))
-        assert delete_records(client, "trimmed", 2).low_watermark == 2  # above the checkpoint
+        assert delete_records(client, "trimmed", 2).low_watermark == 2  # above the offloaded offset
     with create_on(cluster, "scheduled", 1, 2, 3, delivery_mode="scheduled") as client:
         for delay_ms in (-60_000, 3_600_000, -60_000):
             client.append("scheduled", batches.from_values("x", timestamp=int(time.time() * 1000) + delay_ms))

@@ -14,7 +14,7 @@ import pytest
 
 from odradek.broker.cluster.catalog import garbage, merge
 from odradek.broker.cluster.catalog.garbage import GarbageCollector
-from odradek.broker.cluster.catalog.merge import SliceMerger
+from odradek.broker.cluster.catalog.merge import SegmentMerger
 from odradek.broker.cluster.catalog.retention import TotalRetention
 from odradek.broker.cluster.context import OwnedPartition
 from odradek.broker.cluster.database import Member, Membership
@@ -29,7 +29,7 @@ from odradek.storage.errors import RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.layout import INDEXES_SUFFIX, LOG_SUFFIX, MANIFEST_SUFFIX, segment_key
 from odradek.storage.types import AppendOrigin
-from tests.integration.cluster.test_checkpoints import CACHE, Node, TakeOver, take_over
+from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
 from tests.support.cluster import ClusterFactory
 from tests.support.partition_host import NODE_ID
 from tests.support.raw_client import eventually
@@ -55,11 +55,11 @@ def create_collector(node: Node, delay_ms: int = 0, members: Sequence[Member] = 
     return GarbageCollector(context, Clock(SystemClock().now_ms() + 60_000), lambda: Membership(tuple(members), 0))
 
 
-async def add_slices(node: Node, partitions: list[OwnedPartition], count: int, *, step_ms: int = 0) -> None:
+async def add_segments(node: Node, partitions: list[OwnedPartition], count: int, *, step_ms: int = 0) -> None:
     for _ in range(count):
         for owned in partitions:
-            await node.append(owned, batch(timestamp=NOW + step_ms * owned.checkpoint_offset))
-        await node.checkpointer.checkpoint(partitions)
+            await node.append(owned, batch(timestamp=NOW + step_ms * owned.offloaded_offset))
+        await node.offloader.offload(partitions)
 
 
 async def stored_keys(node: Node) -> set[str]:
@@ -76,7 +76,7 @@ async def assert_in_step(node: Node, owned: OwnedPartition) -> None:
     assert stored.log_start_offset == owned.partition.log.log_start_offset
 
 
-async def test_merged_slices_serve_the_same_records_and_aborted_transactions(
+async def test_merged_segments_serve_the_same_records_and_aborted_transactions(
     take_over: TakeOver, tmp_path: Path
 ) -> None:
     rng, node = random.Random(1), await take_over()
@@ -98,8 +98,8 @@ async def test_merged_slices_serve_the_same_records_and_aborted_transactions(
             await node.append(owned, data, origin)
             expected.append(bytearray(data), leader_epoch=node.epoch, origin=origin)
             expected.advance_high_watermark(expected.log_end_offset)
-        await node.checkpointer.checkpoint([owned])
-        await SliceMerger(node.context).run_once()
+        await node.offloader.offload([owned])
+        await SegmentMerger(node.context).run_once()
     await assert_in_step(node, owned)
     assert len(owned.remote) == 4 + 6 and owned.remote.leader_epochs() == expected.epoch_entries()
     node = await take_over()
@@ -117,18 +117,18 @@ async def test_outputs_share_a_pack_until_they_are_old(take_over: TakeOver) -> N
     node = await take_over()
     first, second = await node.open("first", CONFIG), await node.open("second", CONFIG)
     compacted = await node.open("compacted", replace(CONFIG, cleanup_policy=frozenset({"compact"})))
-    await add_slices(node, [first, second, compacted], 17)
+    await add_segments(node, [first, second, compacted], 17)
     content = await node.read_all(first)
-    await SliceMerger(node.context).run_once()
+    await SegmentMerger(node.context).run_once()
     assert (len(first.remote), len(compacted.remote)) == (2, 17)
     assert first.remote.find(0).pack_key == second.remote.find(0).pack_key
     await query(node, "UPDATE odradek.objects SET registered_at = now() - interval '25 hours'")
-    await SliceMerger(node.context).run_once()
+    await SegmentMerger(node.context).run_once()
     assert (len(first.remote), len(second.remote), len(compacted.remote)) == (1, 1, 1)
     assert first.remote.find(0).pack_key != second.remote.find(0).pack_key
     await query(node, "UPDATE odradek.objects SET registered_at = now() - interval '25 hours'")
-    await (merger := SliceMerger(node.context)).run_once()
-    assert merger.merged_slice_count == 0
+    await (merger := SegmentMerger(node.context)).run_once()
+    assert merger.merged_segment_count == 0
     node = await take_over()
     assert await node.read_all(await node.open("first", CONFIG)) == content
 
@@ -137,7 +137,7 @@ async def test_outputs_share_a_pack_until_they_are_old(take_over: TakeOver) -> N
 async def test_a_merge_that_is_overtaken_changes_nothing(take_over: TakeOver, event: str) -> None:
     node = await take_over()
     owned = await node.open(config=replace(CONFIG, retention_ms=1_000_000))
-    await add_slices(node, [owned], 16, step_ms=10)
+    await add_segments(node, [owned], 16, step_ms=10)
     retention, replace_segments = TotalRetention(node.context, Clock(NOW + 1_000_025)), node.database.replace_segments
 
     async def interfere() -> None:
@@ -157,19 +157,19 @@ async def test_a_merge_that_is_overtaken_changes_nothing(take_over: TakeOver, ev
     node.store.before_put = interfere
     if event == "queued retention":
         node.database.replace_segments = replace_after_retention
-    await SliceMerger(node.context).run_once()
+    await SegmentMerger(node.context).run_once()
     assert len(owned.remote) == (13 if "retention" in event else 16)
     await assert_in_step(node, owned)
 
 
-async def test_a_damaged_slice_is_kept_and_the_others_are_merged(take_over: TakeOver, tmp_path: Path) -> None:
+async def test_a_damaged_segment_is_kept_and_the_others_are_merged(take_over: TakeOver, tmp_path: Path) -> None:
     node = await take_over()
     owned = await node.open(config=CONFIG)
-    await add_slices(node, [owned], 18)
+    await add_segments(node, [owned], 18)
     damaged = owned.remote.find(1)
     path = tmp_path / "store" / damaged.pack_key
     path.write_bytes(b"\xff" + path.read_bytes()[1:])  # the base offset, which the batch's own CRC does not cover
-    merger = SliceMerger(node.context)
+    merger = SegmentMerger(node.context)
     for _ in range(2):
         await merger.run_once()
     assert [segment.base_offset for segment in owned.remote] == [0, 1, 2] and owned.remote.find(1) == damaged
@@ -179,7 +179,7 @@ async def test_a_damaged_slice_is_kept_and_the_others_are_merged(take_over: Take
 async def test_retention_commits_the_log_start_before_exposing_it(take_over: TakeOver, policy: str) -> None:
     node, config = await take_over(), replace(CONFIG, retention_ms=100, cleanup_policy=frozenset(policy.split(",")))
     owned, demoted = await node.open("t", config), await node.open("demoted", config)
-    await add_slices(node, [owned, demoted], 5, step_ms=10)
+    await add_segments(node, [owned, demoted], 5, step_ms=10)
     node.host.set_leader("demoted", NODE_ID + 1, 5)
     log, advance = owned.partition.log, node.database.advance_log_starts
 
@@ -199,10 +199,10 @@ async def test_rows_and_objects_stay_bounded(take_over: TakeOver, monkeypatch: p
     monkeypatch.setattr(merge, "SIMILAR_SIZE_RATIO", 2)
     node, clock = await take_over(), Clock(NOW)
     kept, expiring = await node.open("kept", CONFIG), await node.open("expiring", replace(CONFIG, retention_ms=400))
-    workers = [TotalRetention(node.context, clock), SliceMerger(node.context), create_collector(node)]
+    workers = [TotalRetention(node.context, clock), SegmentMerger(node.context), create_collector(node)]
     for step in range(80):
         clock.time_ms = NOW + 10 * step
-        await asyncio.gather(add_slices(node, [kept, expiring], 1, step_ms=10), *[w.run_once() for w in workers[:2]])
+        await asyncio.gather(add_segments(node, [kept, expiring], 1, step_ms=10), *[w.run_once() for w in workers[:2]])
         await workers[2].run_once()
         referenced = {segment.pack_key for owned in (kept, expiring) for segment in owned.remote}
         assert await stored_keys(node) == referenced == set(await query(node, "SELECT key FROM odradek.objects"))
@@ -220,8 +220,8 @@ async def test_a_deleted_topic_is_collected_after_the_delay(
     monkeypatch.setattr(garbage, "MAX_KEYS_PER_STEP", 2)
     node = await take_over()
     kept, deleted = await node.open("kept"), await node.open("deleted")
-    await add_slices(node, [kept, deleted], 1)
-    await add_slices(node, [deleted], 4)
+    await add_segments(node, [kept, deleted], 1)
+    await add_segments(node, [deleted], 4)
     imported = remote_segment(5, 6)._replace(partition=deleted.id)
     for suffix in (LOG_SUFFIX, INDEXES_SUFFIX, MANIFEST_SUFFIX):
         await node.store.put(segment_key(imported, suffix), b"x")
@@ -247,7 +247,7 @@ async def test_the_sweep_deletes_only_objects_that_can_never_be_registered(take_
         return new.key
 
     node = await take_over()
-    await add_slices(node, [await node.open()], 1)
+    await add_segments(node, [await node.open()], 1)
     orphans = {await upload(node), await upload(node, "wal")}
     node = await take_over()
     orphans.add(await upload(node))
@@ -280,7 +280,7 @@ def test_a_cluster_keeps_its_rows_and_objects_bounded_across_a_failover(cluster_
             append_numbered(client, topic, 2)
     index = cluster.leaders("kept").index(1)  # broker 1 is also the garbage collector
 
-    def add_checkpoints(count: int) -> None:
+    def add_offloads(count: int) -> None:
         with cluster.connect_to_leader("kept", index) as client:
             for _ in range(count):
                 statement = (
@@ -288,9 +288,9 @@ def test_a_cluster_keeps_its_rows_and_objects_bounded_across_a_failover(cluster_
                 )
                 eventually(partial(cluster.query, statement))
 
-    add_checkpoints(20)
+    add_offloads(20)
     cluster.kill(1, wipe=True)
-    add_checkpoints(13)
+    add_offloads(13)
     with cluster.connect() as client:
         client.delete_topic("deleted")
 

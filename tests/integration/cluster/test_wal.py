@@ -310,12 +310,12 @@ async def test_a_cancelled_wait_for_the_standby_is_not_a_commit(own_postgres: Po
 
 
 @pytest.mark.parametrize("limit", ["bytes", "batches"])
-async def test_producers_wait_for_a_checkpoint(start: Start, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+async def test_producers_wait_for_an_offload(start: Start, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     if limit == "batches":
-        monkeypatch.setattr(wal_limits, "CHECKPOINT_BATCHES", 2)
-    leader = await start(checkpoint_bytes=2_000 if limit == "bytes" else 1 << 30)
+        monkeypatch.setattr(wal_limits, "OFFLOAD_BATCHES", 2)
+    leader = await start(offload_bytes=2_000 if limit == "bytes" else 1 << 30)
     partition, requests = leader.create("t"), []
-    leader.wal.on_checkpoint_due = lambda: requests.append(leader.wal.committed_sequence)
+    leader.wal.on_offload_due = lambda: requests.append(leader.wal.committed_sequence)
     values = [b"%01000d" % number for number in range(10)]
     peer = leader.send(*(produce("t", value=value) for value in values))
     await results(peer, 8)

@@ -1,4 +1,4 @@
-"""Producers, transactions and records survive in checkpoints when a broker is killed and its disk is lost."""
+"""Producers, transactions and records survive in offloads when a broker is killed and its disk is lost."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TIMESTAMP = 1_700_000_000_000
 MAX_TIMESTAMP, EARLIEST_LOCAL = -3, -4
 
 
-def wait_for_checkpoint(cluster: Cluster) -> None:
+def wait_for_offload(cluster: Cluster) -> None:
     eventually(
         lambda: cluster.query("SELECT count(*) FROM odradek.wal JOIN odradek.heartbeats USING (writer_id)") == [["0"]],
         timeout_s=TIMEOUT_S,
@@ -21,13 +21,13 @@ def wait_for_checkpoint(cluster: Cluster) -> None:
 
 
 def lose_disk(cluster: Cluster) -> None:
-    wait_for_checkpoint(cluster)
+    wait_for_offload(cluster)
     cluster.kill(wipe=True)
     cluster.query("SELECT odradek.fence_writer(writer_id, NULL) FROM odradek.members")  # instead of the session timeout
     cluster.start()
 
 
-def test_checkpoints_replace_a_lost_disk(cluster_factory: ClusterFactory) -> None:
+def test_offloads_replace_a_lost_disk(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory({"odradek.cluster.checkpoint.interval.ms": "100"}, size=1)
     cluster.create_topic("idempotent", retention_ms="-1")
     cluster.create_topic("transactional")
@@ -50,7 +50,7 @@ def test_checkpoints_replace_a_lost_disk(cluster_factory: ClusterFactory) -> Non
     for _ in range(2):
         transactional.produce("transactional", b"aborted")
         assert transactional.flush(TIMEOUT_S) == 0
-        wait_for_checkpoint(cluster)
+        wait_for_offload(cluster)
 
     lose_disk(cluster)
     with cluster.connect_to_leader("idempotent") as client:

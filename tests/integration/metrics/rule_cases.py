@@ -293,7 +293,7 @@ CASES = (
     Case("OdradekBrokerFenced", 10, {series("odradek_cluster_restarts_total"): step_change(10, 0, 1)}),
     Case("OdradekSlowCommits", 20, buckets(COMMITS, "", growing_from(10, 60), growing_from(10, 120))),
     Case("OdradekWalFull", 12, {series("odradek_cluster_wal_full"): step_change(10, 0, 1)}),
-    Case("OdradekCheckpointsStalled", 7, {series("odradek_cluster_checkpoint_age_seconds"): growing(60)}),
+    Case("OdradekOffloadsStalled", 7, {series("odradek_cluster_checkpoint_age_seconds"): growing(60)}),
     Case("OdradekPartitionsNotOpening", 15, {OPENING: step_change(10, 0, 4)}),
     Case("OdradekPeerRequestsFailing", 20, {series("odradek_cluster_peer_failures_total"): growing_from(10, 6)}),
     Case("OdradekStoreMaintenanceFailing", 25, {MERGE_FAILURES: growing_from(10, 1)}),

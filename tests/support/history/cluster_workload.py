@@ -68,7 +68,7 @@ class ClusterWorkload(Workload):
 
     def _create_topics(self) -> None:
         for topic in self._topics:
-            # Slices are merged only within segment.ms.
+            # Remote segments are merged only within segment.ms.
             configs = {"cleanup_policy": "compact"} if topic == self._compacted else {"segment_ms": "3600000"}
             self.topic_ids[topic] = self._cluster.create_topic(topic, PARTITION_COUNT, replication_factor=3, **configs)
 

@@ -59,7 +59,7 @@ POSTGRES_SETTINGS = {
     "checkpoint_completion_target": "0",  # a base backup waits for the checkpoint that follows a promotion
     "authentication_timeout": "3s",  # even an immediate shutdown waits for new connections that a proxy is holding
     "shared_buffers": "32MB",
-    "autovacuum_naptime": "10s",  # a sixth of the default, like the longest checkpoint interval above
+    "autovacuum_naptime": "10s",  # a sixth of the default, like the longest offload interval above
 }
 
 
@@ -256,7 +256,7 @@ class Nemesis:
             time.sleep(rng.uniform(1, MAX_OUTAGE_S))
 
     def lose_replies(self, fault: Fault, rng: random.Random) -> None:
-        """Drop PostgreSQL's replies to several commits and checkpoints of a broker, and to a few other calls."""
+        """Drop PostgreSQL's replies to several commits and offloads of a broker, and to a few other calls."""
         proxy = self._links[fault.victim].database
         target = proxy.lost_reply_count + rng.randint(2, 6)
 

@@ -223,9 +223,9 @@ class FakeVerifier:
         self.error: ErrorCode | None = None
 
     async def verify(
-        self, writer: TransactionalProducer, partitions: dict[TopicPartition, int]
+        self, producer: TransactionalProducer, partitions: dict[TopicPartition, int]
     ) -> dict[TopicPartition, VerificationResult]:
-        self.calls.append((writer, partitions))
+        self.calls.append((producer, partitions))
         return dict.fromkeys(partitions, self.error or self.verification)
 
 

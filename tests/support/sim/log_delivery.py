@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.errors import InvalidTimestamp, LogClosed
 from tests.support.sim import log_steps
 from tests.support.sim.log_model import ModelConsumer, stored_batches

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import BatchHeader, has_valid_crc, iter_batches
 from odradek.protocol.records.control import ControlRecordType, parse_control_type
 from odradek.protocol.records.record import Record, iter_records

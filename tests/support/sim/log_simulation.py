@@ -11,7 +11,8 @@ import os
 import random
 from collections.abc import Callable, Mapping, Sequence
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.manager import LogManager

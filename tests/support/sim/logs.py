@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker

@@ -7,13 +7,14 @@ import logging
 import pytest
 
 from odradek.config.builders import build_alter_log_dirs_config, cordoned_log_dirs
+from odradek.config.constants import LONG_MAX
 from odradek.config.describe import describe_broker
 from odradek.config.errors import InvalidConfig
 from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.sources import SourcedValue
 from odradek.config.validation import filter_valid_configs, validate_broker_configs
-from odradek.config.views import LONG_MAX, AlterLogDirsConfig
+from odradek.config.views import AlterLogDirsConfig
 
 RATE, RATE_ALIAS = "replica.alter.log.dirs.io.max.bytes.per.second", "intra.broker.throttled.rate"
 THREADS, THREADS_ALIAS = "num.replica.alter.log.dirs.threads", "num.replica.alter.movelog.dirs.threads"

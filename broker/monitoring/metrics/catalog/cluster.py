@@ -51,7 +51,7 @@ PEER_LOG_START_OFFSET = _metric(
     ("topic", "partition"),
 )
 
-# --- write-ahead log and checkpoints ---
+# --- write-ahead log and offloads ---
 
 WAL_COMMIT_SECONDS = _metric(
     "odradek_cluster_wal_commit_seconds",
@@ -66,13 +66,13 @@ WAL_UPLOAD_SECONDS = _metric(
 WAL_SIZE = _metric(
     "odradek_cluster_wal_size_bytes",
     MetricType.GAUGE,
-    "Size of the committed batches that no checkpoint has trimmed yet",
+    "Size of the committed batches that no offload has trimmed yet",
 )
 WAL_MAX_SIZE = _metric(
     "odradek_cluster_wal_max_size_bytes", MetricType.GAUGE, "Size of the write-ahead log at which producers wait"
 )
 WAL_BATCHES = _metric(
-    "odradek_cluster_wal_batches", MetricType.GAUGE, "Committed batches that no checkpoint has trimmed yet"
+    "odradek_cluster_wal_batches", MetricType.GAUGE, "Committed batches that no offload has trimmed yet"
 )
 WAL_UNCOMMITTED_BYTES = _metric(
     "odradek_cluster_wal_uncommitted_bytes",
@@ -93,13 +93,13 @@ WAL_BYTES = _metric(
     "Size of the committed batches, by storage: inline (in PostgreSQL) or object",
     ("storage",),
 )
-CHECKPOINT_AGE = _metric(
+OFFLOAD_AGE = _metric(
     "odradek_cluster_checkpoint_age_seconds",
     MetricType.GAUGE,
-    "Time since a checkpoint of all partitions last succeeded or found nothing to do",
+    "Time since an offload of all partitions last succeeded or found nothing to do",
 )
-CHECKPOINT_SECONDS = _metric(
-    "odradek_cluster_checkpoint_seconds", MetricType.HISTOGRAM, "Duration of the checkpoints that were committed"
+OFFLOAD_SECONDS = _metric(
+    "odradek_cluster_checkpoint_seconds", MetricType.HISTOGRAM, "Duration of the offloads that were committed"
 )
 
 # --- partitions ---
@@ -128,7 +128,7 @@ LEADERSHIP_CHANGES = _metric(
 STORE_FAILURES = _metric(
     "odradek_cluster_store_failures",
     MetricType.COUNTER,
-    "Failed attempts, by operation: wal, checkpoint, compaction, hydration, merge or garbage",
+    "Failed attempts, by operation: wal, checkpoint (offload), compaction, hydration, merge or garbage",
     ("operation",),
 )
 STORE_BYTES = _metric(
@@ -137,7 +137,7 @@ STORE_BYTES = _metric(
     "Bytes uploaded to the object store, or downloaded for hydration, by operation",
     ("operation",),
 )
-MERGED_SLICES = _metric(
+MERGED_SEGMENTS = _metric(
     "odradek_cluster_merged_slices", MetricType.COUNTER, "Small remote segments that were merged into larger ones"
 )
 EXPIRED_SEGMENTS = _metric(

@@ -352,19 +352,19 @@ class Problem(Enum):
     WAL_FULL = ProblemType(
         _ERROR,
         "WalFull",
-        "Checkpoints fail, or producers are faster than the object store.",
+        "Offloads fail, or producers are faster than the object store.",
         "Restore access to the object store, add a broker, or set quotas.",
     )
-    CHECKPOINTS_STALLED = ProblemType(
+    OFFLOADS_STALLED = ProblemType(
         _ERROR,
-        "CheckpointsStalled",
+        "OffloadsStalled",
         "Uploads to the object store fail, so the write-ahead log grows until producers are rejected.",
-        "Search the broker log for “checkpoint failed”, and check the object store.",
+        "Search the broker log for “offload failed”, and check the object store.",
     )
     PARTITIONS_NOT_OPENING = ProblemType(
         _ERROR,
         "PartitionsNotOpening",
-        "The previous leader cannot upload its last checkpoint, or this broker cannot download it.",
+        "The previous leader cannot offload its last records, or this broker cannot download them.",
         "Check the object store from both brokers.",
     )
     CLUSTER_SHRANK = ProblemType(

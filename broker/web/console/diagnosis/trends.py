@@ -130,11 +130,11 @@ RULES = (
     Rule(_P.SLOW_COMMITS, "slow_commits", _is_p99_slow, 9, "Commits to PostgreSQL take over half a second"),
     Rule(_P.WAL_FULL, "wal_full", _is_set, 1, "The write-ahead log is at its limit, which delays producers"),
     Rule(
-        _P.CHECKPOINTS_STALLED,
-        "checkpoint_age_seconds",
+        _P.OFFLOADS_STALLED,
+        "offload_age_seconds",
         Exceeds(Window.value, 300),
         0,
-        "No checkpoint has completed for over 5 minutes",
+        "No offload has completed for over 5 minutes",
     ),
     Rule(
         _P.PARTITIONS_NOT_OPENING,

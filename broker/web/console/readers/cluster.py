@@ -1,4 +1,4 @@
-"""Reads the brokers, the write-ahead log and the checkpoints of a cluster for the console."""
+"""Reads the brokers, the write-ahead log and the offloads of a cluster for the console."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ async def read_cluster(components: MonitoredComponents, user: HttpUser) -> Clust
         wal_size_bytes=cluster.wal.capacity.size_bytes,
         wal_max_bytes=cluster.wal.capacity.max_bytes,
         is_wal_full=cluster.wal.capacity.is_full,
-        checkpoint_age_seconds=cluster.checkpointer.age_s,
+        offload_age_seconds=cluster.offloader.age_s,
     )

@@ -154,10 +154,10 @@ class _SegmentList:
         tail = self.local[find_segment(self.local, remote_end_offset) :]
         if tail[-1].end_offset <= max(tail[-1].base_offset, remote_end_offset):
             tail.pop()
-        if self._log.config.is_cache:  # the next checkpoint turns these records into remote segments
+        if self._log.config.is_cache:  # the next offload turns these records into remote segments
             interval_ms = self._components.get_static_config("odradek.cluster.checkpoint.interval.ms")
-            checkpoint_ms = self._components.clock.now_ms() + interval_ms
-            tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=checkpoint_ms) for row in tail]
+            offload_ms = self._components.clock.now_ms() + interval_ms
+            tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=offload_ms) for row in tail]
         return self.remote + tail
 
     async def read_timestamps(self, first_offset: int, last_offset: int) -> None:

@@ -4,8 +4,9 @@ A page holds the first records, in the order of a merge by timestamp that keeps 
 step fetches from the partition that is furthest behind in that order, until no partition can improve the page. A log is
 read backwards in windows whose size adapts to the record size.
 
-Batches are searched on the event loop in very short slices. A thread would compete for the GIL, which costs the loop a
-switch interval after each of its system calls. Only large batches are decompressed in a thread, which releases the GIL.
+Batches are searched on the event loop in very short time slices. A thread would compete for the GIL, which costs the
+loop a switch interval after each of its system calls. Only large batches are decompressed in a thread, which releases
+the GIL.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ REQUEST_BYTES = 256 << 20
 """A request starts no further fetch after this time, or after fetching and decompressing this much."""
 BATCH_TIME_S = 5.0
 """A batch that takes longer to search is reported as unreadable."""
-MIN_SLICE_S, MAX_SLICE_S = 0.00005, 0.002
-BUSY_SLICE_RATIO = 0.25
-"""On a busy broker, a slice lasts this fraction of the time that other work took since the previous slice.
+MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.00005, 0.002
+BUSY_TIME_SLICE_RATIO = 0.25
+"""On a busy broker, a time slice lasts this fraction of the time that other work took since the previous time slice.
 
-A list without a filter is short work, and always uses the longest slice.
+A list without a filter is short work, and always uses the longest time slice.
 """
 MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 128 << 10
 """Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in `make bench-console`."""
@@ -183,9 +184,9 @@ class RecordScanner:
         self._run_in_executor = run_in_executor
         self._decode_lock = decode_lock
         self._on_record = on_record
-        self._min_slice_s = MIN_SLICE_S if record_filter.is_search else MAX_SLICE_S
+        self._min_time_slice_s = MIN_TIME_SLICE_S if record_filter.is_search else MAX_TIME_SLICE_S
         self._sign = -1 if state.is_backward else 1
-        self._deadline_s = self._slice_end_s = 0.0
+        self._deadline_s = self._time_slice_end_s = 0.0
         self._bytes_read = 0
 
     async def run(self) -> None:
@@ -229,7 +230,9 @@ class RecordScanner:
         paused_s = monotonic()
         await asyncio.sleep(0)
         now_s = monotonic()
-        self._slice_end_s = now_s + min(max(BUSY_SLICE_RATIO * (now_s - paused_s), self._min_slice_s), MAX_SLICE_S)
+        self._time_slice_end_s = now_s + min(
+            max(BUSY_TIME_SLICE_RATIO * (now_s - paused_s), self._min_time_slice_s), MAX_TIME_SLICE_S
+        )
 
     # --- the page and the remaining ranges
 
@@ -282,7 +285,7 @@ class RecordScanner:
     async def _read(self, partition: int) -> None:
         """Fetch once from a partition, and update its range and the page."""
         remaining, offset = self._ranges[partition], self._fetch_offset(partition)
-        if monotonic() >= self._slice_end_s:
+        if monotonic() >= self._time_slice_end_s:
             await self._yield()
         result = await self._client.fetch(partition, offset, remaining.fetch_bytes)
         if result is None:
@@ -315,7 +318,7 @@ class RecordScanner:
             self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
 
     async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> None:
-        if monotonic() >= self._slice_end_s:
+        if monotonic() >= self._time_slice_end_s:
             await self._yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
         batches, end = await self._list_batches(result, remaining.end)
@@ -343,7 +346,7 @@ class RecordScanner:
         tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in result.aborted_transactions or ())
         with suppress(RecordsError):  # the next fetch starts at the corrupt batch
             for position, header in iter_batches(data):
-                if monotonic() >= self._slice_end_s:
+                if monotonic() >= self._time_slice_end_s:
                     await self._yield()
                 if header.base_offset >= end_offset:
                     return batches, end_offset
@@ -372,7 +375,7 @@ class RecordScanner:
                     break
                 if self._on_record is not None:
                     self._on_record(header, record)
-                if monotonic() >= self._slice_end_s:
+                if monotonic() >= self._time_slice_end_s:
                     await self._yield()
         except RecordsError as error:
             self._skip_unreadable(partition, header.base_offset, header.next_offset, str(error))
@@ -383,7 +386,7 @@ class RecordScanner:
     async def _find_records(self, batch: _Batch, remaining: OffsetRange) -> Iterable[RecordView]:
         """Return a batch's first matches in reading order. One more than a page shows where the next page begins."""
         data, position, header, _, _ = batch
-        if monotonic() >= self._slice_end_s:
+        if monotonic() >= self._time_slice_end_s:
             await self._yield()
         if not has_valid_crc(data, position, header):
             raise CorruptBatch("the batch has a wrong CRC")
@@ -403,7 +406,7 @@ class RecordScanner:
                 break
             if offset >= remaining.start and self._filter.matches(record):
                 found.append(record)
-            if monotonic() >= self._slice_end_s:
+            if monotonic() >= self._time_slice_end_s:
                 if monotonic() >= deadline_s:
                     raise RecordsError(f"the batch of {header.record_count:,} records takes too long to decode")
                 await self._yield()
@@ -422,7 +425,7 @@ class RecordScanner:
     async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
         needle = self._filter.needle
         for position in range(start, end, FIND_CHUNK_BYTES):
-            if monotonic() >= self._slice_end_s:
+            if monotonic() >= self._time_slice_end_s:
                 await self._yield()
             if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
                 return True

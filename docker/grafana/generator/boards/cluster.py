@@ -57,7 +57,7 @@ _WAL = (
     _rate_by("connection", "PostgreSQL failures", "Calls that failed or timed out.", "postgres_failures"),
     _by_broker("Size", "Committed batches that a failover would replay.", f"{PREFIX}_wal_size_bytes", "bytes"),
     _by_broker("Pauses", "How often a full log made producers wait.", f"{PREFIX}_wal_pauses_total", "cps"),
-    _by_broker("Checkpoint age", "Time since the last complete checkpoint.", f"{PREFIX}_checkpoint_age_seconds", "s"),
+    _by_broker("Offload age", "Time since the last complete offload.", f"{PREFIX}_checkpoint_age_seconds", "s"),
 )
 
 _PARTITIONS = (
@@ -82,8 +82,8 @@ _STORE = (
     _rate_by("operation", "Transfers", "Bytes uploaded, or downloaded for hydration.", "store_bytes", "Bps"),
     _rate_by("operation", "Failures", "Failed attempts to use the object store.", "store_failures"),
     time_series(
-        "Checkpoint duration",
-        "The time to upload and register a checkpoint.",
+        "Offload duration",
+        "The time to upload and register an offload.",
         *quantiles(f"{PREFIX}_checkpoint_seconds"),
         unit="s",
     ),
@@ -94,13 +94,13 @@ _STORE = (
         "Bps",
         'topic=""',
     ),
-    _by_broker("Merged slices", "Small segments merged into larger ones.", f"{PREFIX}_merged_slices_total", "cps"),
+    _by_broker("Merged segments", "Small segments merged into larger ones.", f"{PREFIX}_merged_slices_total", "cps"),
     _rate_by("kind", "Deleted objects", "Objects deleted as garbage or orphans.", "deleted_objects"),
 )
 
 BOARD = Dashboard(
     "odradek-cluster",
     "Odradek: cluster",
-    "Membership, the write-ahead log, checkpoints and failovers. Empty for a single node.",
+    "Membership, the write-ahead log, offloads and failovers. Empty for a single node.",
     (Row("Health", _HEALTH), Row("Write-ahead log", _WAL), Row("Partitions", _PARTITIONS), Row("Object store", _STORE)),
 )

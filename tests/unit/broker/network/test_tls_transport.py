@@ -234,7 +234,7 @@ async def test_the_broker_closes_with_close_notify(server: Server) -> None:
     assert await client.receive(100) == frame(b"hello")
 
 
-class RecordWriter:
+class RecordEncoder:
     """Encrypts TLS 1.3 records (RFC 8446), because the ssl module cannot send KeyUpdate."""
 
     def __init__(self, keylog: Path) -> None:
@@ -260,7 +260,7 @@ class RecordWriter:
 async def test_key_updates_work_but_a_flood_closes_the_connection(server: Server, tmp_path: Path) -> None:
     client = await Client(server, keylog=tmp_path / "keys").handshake()
     await client.send()
-    writer = RecordWriter(tmp_path / "keys")
+    writer = RecordEncoder(tmp_path / "keys")
     for _ in range(2 * MAX_CONTROL_RECORDS):
         await client.send_raw(writer.key_update() + writer.record(frame(b"hello")))
         assert await client.receive(9) == frame(b"hello")

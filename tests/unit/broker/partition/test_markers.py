@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.partition.errors import NotLeader, UnknownPartition
 from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, Partition, TransactionMarker
-from odradek.broker.partition.transactions import MarkerWriter, append_marker
+from odradek.broker.partition.transactions import LocalMarkerAppender, append_marker
 from odradek.protocol.records.batch import CONTROL_BIT, TRANSACTIONAL_BIT, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import parse_marker
@@ -43,10 +43,10 @@ def append(partition: Partition, *values: bytes, sequence: int = 0, epoch: int =
 
 
 async def end_transaction(
-    writer: MarkerWriter, tp: TopicPartition = T0, *, commit: bool = True, epoch: int = 0, coordinator_epoch: int = 1,
-    version: int = 0, producer_id: int = PID,
+    appender: LocalMarkerAppender, tp: TopicPartition = T0, *, commit: bool = True, epoch: int = 0,
+    coordinator_epoch: int = 1, version: int = 0, producer_id: int = PID,
 ) -> None:  # fmt: skip
-    await writer.write_marker(
+    await appender.write_marker(
         tp,
         producer_id,
         epoch,
@@ -70,24 +70,24 @@ def batches_in(partition: Partition) -> Sequence[tuple[int, int, int]]:
 
 
 async def test_open_transaction_blocks_read_committed_until_marker(hosted: PartitionHost) -> None:
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a")
     append(partition, b"b", b"c", producer_id=8)
     assert lso_and_high_watermark(partition) == (0, 3)
     waiter = RecordingWatcher()
     partition.waiters.add(waiter)
-    await end_transaction(writer, producer_id=8)
+    await end_transaction(appender, producer_id=8)
     assert lso_and_high_watermark(partition) == (0, 4)
     waiter.changed.clear()
-    await end_transaction(writer)
+    await end_transaction(appender)
     assert lso_and_high_watermark(partition) == (5, 5)
     assert waiter.changed == {partition}
 
 
 async def test_marker_is_a_single_record_control_batch(hosted: PartitionHost) -> None:
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a", epoch=3)
-    await end_transaction(writer, commit=False, epoch=4, coordinator_epoch=9, version=2)
+    await end_transaction(appender, commit=False, epoch=4, coordinator_epoch=9, version=2)
     assert batches_in(partition) == [(0, TRANSACTIONAL_BIT, 3), (1, TRANSACTIONAL_BIT | CONTROL_BIT, 4)]
     result = partition.log.read(1, max_bytes=1000, max_offset=2, min_one_batch=True)
     assert result.region is not None
@@ -97,34 +97,34 @@ async def test_marker_is_a_single_record_control_batch(hosted: PartitionHost) ->
 
 
 async def test_fenced_marker_raises_and_writes_nothing(hosted: PartitionHost) -> None:
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a", epoch=3)
     for error, options in (
         (InvalidProducerEpoch, {"epoch": 2}),
         (InvalidProducerEpoch, {"epoch": 3, "version": 2}),
     ):
         with pytest.raises(error):
-            await end_transaction(writer, **options)  # type: ignore[arg-type]
-    await end_transaction(writer, epoch=3, coordinator_epoch=5)
+            await end_transaction(appender, **options)  # type: ignore[arg-type]
+    await end_transaction(appender, epoch=3, coordinator_epoch=5)
     with pytest.raises(TransactionCoordinatorFenced):
-        await end_transaction(writer, epoch=3, coordinator_epoch=4)
+        await end_transaction(appender, epoch=3, coordinator_epoch=4)
     assert partition.log.log_end_offset == 2
 
 
 async def test_only_the_leader_of_an_existing_partition_writes_markers(hosted: PartitionHost) -> None:
-    writer = MarkerWriter(hosted.manager)
+    appender = LocalMarkerAppender(hosted.manager)
     hosted.create("elsewhere", leader=OTHER_ID)
     with pytest.raises(UnknownPartition):
-        await end_transaction(writer)
+        await end_transaction(appender)
     with pytest.raises(NotLeader):
-        await end_transaction(writer, TopicPartition("elsewhere", 0))
+        await end_transaction(appender, TopicPartition("elsewhere", 0))
 
 
 async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: PartitionHost) -> None:
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a")
     partition.durability.begin_log_replacement()
-    task = asyncio.create_task(end_transaction(writer))
+    task = asyncio.create_task(end_transaction(appender))
     for _ in range(3):
         await asyncio.sleep(0)
     assert not task.done() and partition.log.log_end_offset == 1
@@ -135,23 +135,23 @@ async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: Partition
 
 async def test_state_topic_markers_are_delegated_to_coordinator(hosted: PartitionHost) -> None:
     hosted.create("__consumer_offsets", partitions=2)
-    writer, delegated = MarkerWriter(hosted.manager), []
+    appender, delegated = LocalMarkerAppender(hosted.manager), []
 
     async def handle_marker(partition: int, marker: TransactionMarker) -> None:
         delegated.append((partition, marker))
 
-    writer.register_handler("__consumer_offsets", handle_marker)
-    await end_transaction(writer, TopicPartition("__consumer_offsets", 1), epoch=3, version=2)
+    appender.register_handler("__consumer_offsets", handle_marker)
+    await end_transaction(appender, TopicPartition("__consumer_offsets", 1), epoch=3, version=2)
     assert delegated == [(1, TransactionMarker(PID, 3, True, 1, 2))]
     with pytest.raises(UnknownPartition):
-        await end_transaction(writer, TopicPartition("__consumer_offsets", 2))
+        await end_transaction(appender, TopicPartition("__consumer_offsets", 2))
     assert len(delegated) == 1
 
 
 async def test_late_batch_after_abort_is_rejected(hosted: PartitionHost) -> None:
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a")
-    await end_transaction(writer, commit=False, epoch=1, version=2)
+    await end_transaction(appender, commit=False, epoch=1, version=2)
     for epoch in (0, 1):
         batch = build_batch(
             [(b"k", b"late")], timestamp=NOW_MS, producer_id=PID, producer_epoch=epoch, base_sequence=1,
@@ -167,14 +167,14 @@ async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
     hosted: PartitionHost, *, has_handler: bool
 ) -> None:
     hosted.recording_disk.completes_flushes = False
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     if has_handler:
-        writer.register_handler("t", lambda index, marker: append_marker(hosted.manager, T0, marker))
+        appender.register_handler("t", lambda index, marker: append_marker(hosted.manager, T0, marker))
     append(partition, b"committed")
-    await end_transaction(writer)
+    await end_transaction(appender)
     assert not hosted.recording_disk.requests
     append(partition, b"aborted", sequence=1)
-    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    abort = asyncio.create_task(end_transaction(appender, commit=False))
     await settle()
     append(partition, b"open", producer_id=8)
     assert hosted.recording_disk.requests == [("flush", 0, 4)]
@@ -188,12 +188,12 @@ async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
 
 async def test_abort_stops_waiting_for_its_flush_when_the_log_is_moved_or_deleted(hosted: PartitionHost) -> None:
     hosted.recording_disk.completes_flushes = False
-    partition, writer = hosted.create("t"), MarkerWriter(hosted.manager)
-    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
+    abort = asyncio.create_task(end_transaction(appender, commit=False))
     await settle()
     partition.durability.attach(partition.log)
     await asyncio.wait_for(abort, 30)
-    abort = asyncio.create_task(end_transaction(writer, commit=False))
+    abort = asyncio.create_task(end_transaction(appender, commit=False))
     await settle()
     hosted.delete("t")
     with pytest.raises(UnknownPartition):

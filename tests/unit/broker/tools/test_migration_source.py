@@ -59,7 +59,7 @@ def test_the_tiers_cover_each_offset_once(
     source = source.with_remote_tier(segments)
     assert (source.tiered_segments, source.log_start_offset) == (segments[:kept_count], log_start_offset)
     start_offset, data = max((segment.end_offset for segment in source.tiered_segments), default=10), b""
-    for planned in source.plan_slices(start_offset):
+    for planned in source.plan_segments(start_offset):
         with closing(planned.batches) as batches:
             batches.open()
             data += (content := b"".join(iter(batches.read, b"")))

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.storage.delivery import search
 from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import INLINE_LATENESS_STEPS, MAX_STEPS, MIN_STEPS, ScanBudget

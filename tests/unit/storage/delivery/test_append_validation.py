@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT, parse_header, patch_timestamps
 from odradek.storage.delivery.watermark import EXPIRED_BATCH_WARNING_INTERVAL_MS
 from odradek.storage.errors import (

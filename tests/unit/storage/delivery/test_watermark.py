@@ -9,7 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.config.views import LONG_MAX, LogConfig
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.copier import LogCopier

@@ -316,7 +316,7 @@ def test_partial_write_is_undone(open_log, monkeypatch):
     append(log, 2)
     file = log._state.segments.active.log.file
 
-    class PartialWriter:
+    class PartialTarget:
         def __getattr__(self, name):
             return getattr(file, name)
 
@@ -324,11 +324,11 @@ def test_partial_write_is_undone(open_log, monkeypatch):
             file.write_at(data[: len(data) // 2], position)
             raise OSError(28, "No space left on device")
 
-    log._state.segments.active.log.writer = PartialWriter()
+    log._state.segments.active.log.target = PartialTarget()
     with pytest.raises(StorageFailure):
         append(log)
     assert file.size() == len(batch(2))
-    log._state.segments.active.log.writer = file
+    log._state.segments.active.log.target = file
     assert append(log).base_offset == 2
     assert read_base_offsets(log) == [0, 2]
 

@@ -1,4 +1,4 @@
-"""A log in cluster mode: its config, eviction, the limits of compaction, and restoring it from a checkpoint."""
+"""A log in cluster mode: its config, eviction, the limits of compaction, and restoring it from an offload."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from odradek.config.constants import LONG_MAX
 from odradek.config.resolver import ConfigResolver, SourcedValue
-from odradek.config.views import LONG_MAX, LogConfig, build_log_config
+from odradek.config.views import LogConfig, build_log_config
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import CorruptSnapshot, InvalidTimestamp, OffsetInRemoteTier
 from odradek.storage.log import retention
@@ -49,10 +50,10 @@ def test_tiering_and_flush_settings_have_no_effect():
     assert not LogConfig().has_remote_tier
 
 
-def test_only_checkpointed_segments_are_evicted(open_log):
+def test_only_offloaded_segments_are_evicted(open_log):
     log = fill_segments(open_log(is_cache=True, retention_ms=0), 4)
     assert run_retention(log, NOW + 1) == 0
-    log.on_checkpointed(2, (0, 0))
+    log.on_offloaded(2, (0, 0))
     assert run_retention(log, NOW + 1) == 2
     assert (log.log_start_offset, log.local_log_start_offset, log.segment_count) == (0, 2, 2)
     with pytest.raises(OffsetInRemoteTier):
@@ -63,7 +64,7 @@ def test_only_checkpointed_segments_are_evicted(open_log):
 def test_low_disk_space_evicts_sealed_segments(open_log, monkeypatch, policy, local_start_offset):
     log, disk = fill_segments(open_log(is_cache=True, cleanup_policy=frozenset({policy})), 4), Disk("")
     monkeypatch.setattr(retention, "find_disk", lambda fs, path: disk)
-    log.on_checkpointed(4, (0, 0))
+    log.on_offloaded(4, (0, 0))
     assert run_retention(log, NOW) == 0
     disk.is_low = True
     run_retention(log, NOW)
@@ -72,17 +73,17 @@ def test_low_disk_space_evicts_sealed_segments(open_log, monkeypatch, policy, lo
 
 def test_compacted_log_loses_only_segments_below_its_start(open_log):
     log = fill_segments(open_log(is_cache=True, cleanup_policy=COMPACT | {"delete"}, retention_ms=0), 4)
-    log.on_checkpointed(4, (0, 0))
+    log.on_offloaded(4, (0, 0))
     log.increment_log_start_offset(1)
     assert run_retention(log, NOW + 1) == 1
 
 
-def test_compaction_needs_a_checkpoint_and_a_complete_log(open_log, restore):
+def test_compaction_needs_an_offload_and_a_complete_log(open_log, restore):
     log = fill_segments(open_log(is_cache=True, cleanup_policy=COMPACT), 4)
-    log.on_checkpointed(2, (0, 0))
+    log.on_offloaded(2, (0, 0))
     assert log.compaction.compute_dirty_range(None, NOW).first_uncleanable_offset == 2
     restored = fill_segments(restore(log), 3)
-    restored.on_checkpointed(7, (0, 0))
+    restored.on_offloaded(7, (0, 0))
     assert restored.compaction.compute_dirty_range(None, NOW).cleanable_bytes == 0
 
 

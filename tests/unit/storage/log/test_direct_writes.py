@@ -93,7 +93,7 @@ def test_tmpfs_uses_buffered_io(fs, clock, rng):
         for _ in range(25):
             append(log)
         active = log._state.segments.active.log
-        assert active.direct_appender is None and active.writer is active.file
+        assert active.direct_appender is None and active.target is active.file
         assert read_base_offsets(log) == list(range(25))
         assert file_size(log, 0) == 10 * BATCH_SIZE
     finally:

@@ -14,7 +14,7 @@ from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.cluster.peers.transactions import MarkerRouter
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
 from odradek.broker.partition.partition import Partition
-from odradek.broker.partition.transactions import MarkerWriter
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -45,9 +45,9 @@ class TransactionsHarness:
         hosted.recording_disk.completes_flushes = True
         self.partition: Partition = hosted.create("t", partitions=2)
         self.image = MetadataImage("cluster")
-        api = PartitionTransactionsApi(hosted.manager, writer := MarkerWriter(hosted.manager))
+        api = PartitionTransactionsApi(hosted.manager, appender := LocalMarkerAppender(hosted.manager))
         if is_clustered:
-            api = clustered.ClusteredPartitionTransactionsApi(hosted.manager, writer, lambda: self.image, 1)
+            api = clustered.ClusteredPartitionTransactionsApi(hosted.manager, appender, lambda: self.image, 1)
         self.routes = {route.api_key: route for route in api.routes()}
 
     async def call(self, request: Any, version: int) -> Any:

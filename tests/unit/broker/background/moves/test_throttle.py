@@ -5,7 +5,7 @@ import math
 import pytest
 
 from odradek.broker.background.moves.worker import CHUNK_SECONDS, MIN_CHUNK_BYTES, MoveThrottle
-from odradek.config.views import LONG_MAX
+from odradek.config.constants import LONG_MAX
 
 MIB = 1 << 20
 SECOND_NS = 1_000_000_000

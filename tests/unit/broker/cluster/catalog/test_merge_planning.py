@@ -1,4 +1,4 @@
-"""The choice of the slices to merge."""
+"""The choice of the segments to merge."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from tests.support.sim.logs import NOW, remote_segment
 MIB = 1 << 20
 
 
-def new_slice(offset: int, size: int, timestamp: int = NOW) -> RemoteSegment:
+def new_segment(offset: int, size: int, timestamp: int = NOW) -> RemoteSegment:
     return remote_segment(offset, offset + 1, timestamp, size)._replace(pack_key="pack")
 
 
 def simulate(config: LogConfig, count: int, size: Callable[[], int], step_ms: int = 0) -> tuple[RemoteLog, float]:
-    """Merge after each new slice. Return the result, and how often a byte was rewritten on average."""
+    """Merge after each new segment. Return the result, and how often a byte was rewritten on average."""
     remote, rewritten_bytes = RemoteLog(), 0
     for offset in range(count):
-        remote.replace((), [new_slice(offset, size(), NOW + offset * step_ms)])
+        remote.replace((), [new_segment(offset, size(), NOW + offset * step_ms)])
         for merge in plan_merges(list(remote), config, (), ()):
             assert merge.size <= MAX_BATCH_BYTES
             output = merge.inputs[-1]._replace(base_offset=merge.inputs[0].base_offset, size=merge.size)
@@ -33,7 +33,7 @@ def simulate(config: LogConfig, count: int, size: Callable[[], int], step_ms: in
 
 
 @pytest.mark.parametrize(("low", "high"), [(8, 8), (7, 9), (6, 16), (17, 20), (6, 24)])
-def test_slices_of_any_size_end_up_in_few_segments_with_few_rewrites(low: int, high: int) -> None:
+def test_segments_of_any_size_end_up_in_few_segments_with_few_rewrites(low: int, high: int) -> None:
     rng = random.Random(0)
     remote, rewrites = simulate(LogConfig(retention_ms=-1), 1000, lambda: int(2 ** rng.uniform(low, high)))
     assert len(remote) <= 48 + 4 * remote.size_bytes // (8 * MIB) and rewrites <= 4
@@ -47,7 +47,7 @@ def test_merging_keeps_retention_fine_grained() -> None:
 
 
 def test_gaps_and_imported_segments_are_not_merged() -> None:
-    slices = [new_slice(offset, 100) for offset in range(17)]
-    assert len(plan_merges(slices, LogConfig(), (), ())) == 1
-    assert not plan_merges(slices[:8] + slices[9:], LogConfig(), (), ())
-    assert not plan_merges([*slices[:8], slices[8]._replace(pack_key=None), *slices[9:]], LogConfig(), (), ())
+    segments = [new_segment(offset, 100) for offset in range(17)]
+    assert len(plan_merges(segments, LogConfig(), (), ())) == 1
+    assert not plan_merges(segments[:8] + segments[9:], LogConfig(), (), ())
+    assert not plan_merges([*segments[:8], segments[8]._replace(pack_key=None), *segments[9:]], LogConfig(), (), ())

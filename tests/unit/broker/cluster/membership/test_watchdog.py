@@ -21,14 +21,14 @@ def create_broker(node_id: int) -> Mock:
     connection = Mock(last_error=None, last_sqlstate=None)
     broker.database = Mock(probe=AsyncMock(), wal_connection=connection, connections=[connection])
     broker.wal.committed_sequence = broker.wal.capacity.uncommitted_bytes = 0
-    broker.checkpointer = Mock(age_s=5.1, last_error=None)
+    broker.offloader = Mock(age_s=5.1, last_error=None)
     broker.remote_stats.store_error = None
     broker.log_dir.disk.is_full = False
     broker.watchdog = WriteWatchdog(
         broker,
         membership=broker.membership,
         wal=broker.wal,
-        checkpointer=broker.checkpointer,
+        offloader=broker.offloader,
         remote_stats=broker.remote_stats,
         log_dirs=[broker.log_dir],
         on_isolated=broker.leave,
@@ -59,7 +59,7 @@ def break_store_reads(broker: Mock) -> None:
 
 
 def break_store_writes(broker: Mock) -> None:
-    broker.checkpointer.last_error, broker.store.put.side_effect = "no response", TimeoutError
+    broker.offloader.last_error, broker.store.put.side_effect = "no response", TimeoutError
 
 
 def break_commits(broker: Mock) -> None:
@@ -115,14 +115,14 @@ async def test_failing_commits_with_a_general_cause_do_not_end_the_broker(cause:
 
 
 @pytest.mark.parametrize(
-    ("node_id", "members", "checkpoint_age_s", "expected"),
+    ("node_id", "members", "offload_age_s", "expected"),
     [(2, (1, 2), 5.1, 7), (1, (1, 2), 5.1, 13), (2, (2,), 5.1, None), (2, (1, 2), 60, None)],
 )
-async def test_full_disk_ends_the_broker_unless_it_is_the_last_or_checkpoints_fail(
-    node_id: int, members: tuple[int, ...], checkpoint_age_s: float, expected: int | None
+async def test_full_disk_ends_the_broker_unless_it_is_the_last_or_offloads_fail(
+    node_id: int, members: tuple[int, ...], offload_age_s: float, expected: int | None
 ) -> None:
     broker = create_broker(node_id)
     broker.log_dir.disk.is_full = True
-    broker.checkpointer.age_s = checkpoint_age_s
+    broker.offloader.age_s = offload_age_s
     assert await count_checks_until_exit(broker, *[create_broker(m) for m in members if m != node_id]) == expected
-    broker.checkpointer.free_space.assert_called()
+    broker.offloader.free_space.assert_called()

@@ -92,7 +92,7 @@ async def test_group_without_offsets_is_deleted_only_when_empty() -> None:
 
 async def test_topic_deletion_writes_tombstones_in_bounded_batches() -> None:
     rig = GroupRig(partition_count=1)
-    rig.coordinator._runtime._writer._max_batch_bytes = 2000
+    rig.coordinator._runtime._appender._max_batch_bytes = 2000
     for n in range(100):
         await rig.commit(f"group-{n}", n)
     before = rig.log.batch_count()

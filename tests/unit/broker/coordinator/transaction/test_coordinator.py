@@ -446,7 +446,7 @@ async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyP
         return result
 
     with monkeypatch.context() as patch:
-        patch.setattr(rig.coordinator._runtime._writer, "_max_batch_bytes", 1)
+        patch.setattr(rig.coordinator._runtime._appender, "_max_batch_bytes", 1)
         patch.setattr(rig.log, "append", append_once)
         await rig.time.advance(2_500)
     [key] = [bytes(record.key) for record in rig.log.records() if record.value is None]

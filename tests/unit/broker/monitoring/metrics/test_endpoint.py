@@ -71,7 +71,7 @@ async def test_long_scrape_yields_to_event_loop() -> None:
     _, body, _ = await running
     assert body.count(b"bytesin_total{") == 1_000
     assert iterations > 10
-    assert harness.stats.longest_slice_ns <= 2 * TIME_SLICE_NS
+    assert harness.stats.longest_time_slice_ns <= 2 * TIME_SLICE_NS
     assert harness.stats.busy_ns == 1_000 * harness.step_ns
     assert sum(harness.stats.duration_seconds.counts) == 1
 

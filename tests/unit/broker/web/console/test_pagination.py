@@ -20,7 +20,7 @@ from odradek.broker.web.console.pagination import (
     encode_path_segment,
     paginate,
     parse_list_query,
-    sorted_slice,
+    sorted_range,
     top_groups,
     top_topics,
 )
@@ -142,7 +142,7 @@ def test_top_groups_are_sorted_by_lag() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1, 7, 95, 100, 1000])
-def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sorted_range_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pagination, "SORT_CHUNK_ROWS", 8)
     random = Random(7)
     rows = [topic(str(number), size=random.randrange(5)) for number in range(100)]
@@ -150,7 +150,7 @@ def test_sorted_slice_matches_full_sort(first: int, monkeypatch: pytest.MonkeyPa
     def key(row: TopicRow) -> int:
         return row.size_bytes
 
-    assert sorted_slice(rows, key, first, 10) == tuple(sorted(rows, key=key)[first : first + 10])
+    assert sorted_range(rows, key, first, 10) == tuple(sorted(rows, key=key)[first : first + 10])
 
 
 def test_zero_padded_page_number_is_accepted() -> None:

@@ -156,7 +156,7 @@ async def test_future_timestamp_keeps_later_segments(tmp_path: Path, is_cold: bo
         ({"retention_ms": -1, "retention_bytes": 1_000}, (0, None, None)),
         ({"cleanup_policy": frozenset({"compact"}), "min_compaction_lag_ms": 2 * SECOND}, (2, None, None)),
         ({"cleanup_policy": frozenset({"compact", "delete"})}, (0, 10, None)),
-        ({"is_cache": True}, (10, 10, 1 + 10 / 8 + 10 + 2)),  # checkpoint, merge, retention and checks
+        ({"is_cache": True}, (10, 10, 1 + 10 / 8 + 10 + 2)),  # offload, merge, retention and checks
     ],
 )
 async def test_other_policies(tmp_path: Path, settings: Any, times_s: tuple[float | None, ...]) -> None:

@@ -171,7 +171,7 @@ async def test_unreadable_batch_is_reported_and_skipped(damaged: bytes, start: s
 
 async def test_slow_batch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "BATCH_TIME_S", 0)
-    monkeypatch.setattr(scan, "MAX_SLICE_S", 0)
+    monkeypatch.setattr(scan, "MAX_TIME_SLICE_S", 0)
     (row,) = await FakeTopic([build_bomb("records", batches.ZSTD, 1000)]).read()
     assert row.error
 

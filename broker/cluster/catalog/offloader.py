@@ -1,12 +1,12 @@
-"""Checkpoints, which move committed records from the write-ahead log (WAL) to the remote tier.
+"""Offloads, which move committed records from the write-ahead log (WAL) to the remote tier.
 
 One round has these steps:
 
 1. Note the committed sequence. Every WAL entry up to it is then below the log end offset of its partition.
 2. Capture the end offset and the state of each changed partition together, so that they describe the same records.
 3. Wait until those end offsets are committed, or the catalog could get records that a successor must not serve.
-4. Upload the new records as slices. Those of very busy partitions stay in their WAL objects, as linked slices.
-5. In one transaction, register the slices, store the states and trim the WAL through the noted sequence.
+4. Upload the new records as remote segments. Very busy partitions get linked segments, which stay in WAL objects.
+5. In one transaction, register the segments, store the states and trim the WAL through the noted sequence.
 
 Rounds for a planned move run concurrently with the periodic one, and never trim. If two rounds have captured the same
 partition, the first to commit wins. The other one omits the partition, and is repeated if it had captured more. A
@@ -23,9 +23,15 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-from odradek.broker.cluster.catalog.packs import Slice, UploadedPacks, link_slice, plan_slices, upload_slices
+from odradek.broker.cluster.catalog.packs import (
+    PlannedSegment,
+    UploadedPacks,
+    link_segment,
+    plan_segments,
+    upload_segments,
+)
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
-from odradek.broker.cluster.database import PartitionCheckpoint
+from odradek.broker.cluster.database import OffloadedState
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
@@ -43,10 +49,10 @@ MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 
 
-class CheckpointedWal(Protocol):
-    """The part of WriteAheadLog that checkpoints use."""
+class OffloadableWal(Protocol):
+    """The part of WriteAheadLog that offloads use."""
 
-    on_checkpoint_due: Callable[[], None]
+    on_offload_due: Callable[[], None]
 
     @property
     def committed_sequence(self) -> int:
@@ -58,8 +64,8 @@ class CheckpointedWal(Protocol):
     def end_entry(self, partition: Partition) -> None:
         """Put a partition's next batch into a new entry."""
 
-    def get_stored_chunks(self, partition: Partition, checkpoint_offset: int) -> Sequence[StoredChunk]:
-        """Return the committed entries above a partition's checkpoint that a slice may link to."""
+    def get_stored_chunks(self, partition: Partition, offloaded_offset: int) -> Sequence[StoredChunk]:
+        """Return the committed entries above the offloaded offset that a remote segment may link to."""
 
     def on_trimmed(self, sequence: int) -> None:
         """Record that the rows through a sequence have been deleted."""
@@ -69,33 +75,33 @@ class _Capture(NamedTuple):
     owned: OwnedPartition
     start_offset: int
     progress: tuple[int, int]
-    checkpoint: PartitionCheckpoint
-    slices: list[Slice]
+    state: OffloadedState
+    planned: list[PlannedSegment]
 
     @property
     def record_count(self) -> int:
-        return self.checkpoint.offset - self.start_offset
+        return self.state.offset - self.start_offset
 
 
-class Checkpointer:
-    """Checkpoints the owned partitions periodically, when the WAL has grown, and on demand.
+class Offloader:
+    """Offloads the owned partitions periodically, when the WAL has grown, and on demand.
 
     Failures of the object store are retried without limit. A damaged or unreadable local segment fails a task of
     `context.tasks`, which ends the writer; its successors replay the records from the WAL.
 
     Args:
         context: The shared state. A partition may enter `owned` only after its replay has completed.
-        wal: This writer's WAL. Its `on_checkpoint_due` is set.
+        wal: This writer's WAL. Its `on_offload_due` is set.
 
     Attributes:
-        delete_old_segments: Applies local retention to a partition after its checkpoint, if set.
+        delete_old_segments: Applies local retention to a partition after its offload, if set.
         duration_seconds: The duration of each committed round.
         failure_count: Rounds that failed and were retried.
         uploaded_bytes: The size of the registered packs.
         last_error: Why the latest round failed, or None if it succeeded.
     """
 
-    def __init__(self, context: ClusterContext, wal: CheckpointedWal) -> None:
+    def __init__(self, context: ClusterContext, wal: OffloadableWal) -> None:
         self._context = context
         self._wal = wal
         self._is_due = asyncio.Event()
@@ -112,16 +118,16 @@ class Checkpointer:
         self.failure_count = 0
         self.uploaded_bytes = 0
         self.last_error: str | None = None
-        wal.on_checkpoint_due = self.request
+        wal.on_offload_due = self.request
 
     @property
     def age_s(self) -> float:
-        """The time since a checkpoint of all partitions last succeeded or found nothing to do."""
+        """The time since an offload of all partitions last succeeded or found nothing to do."""
         return time.monotonic() - self._completed_s
 
     def start(self) -> None:
-        """Start the periodic checkpoints."""
-        self._tasks.spawn("checkpoints", self._run_periodically())
+        """Start the periodic offloads."""
+        self._tasks.spawn("offloads", self._run_periodically())
         self._tasks.spawn("eviction", self._evict())
 
     async def close(self) -> None:
@@ -129,17 +135,17 @@ class Checkpointer:
         await self._tasks.close()
 
     def request(self) -> None:
-        """Start a checkpoint of all partitions soon. Call after opening partitions that have other source writers."""
+        """Start an offload of all partitions soon. Call after opening partitions that have other source writers."""
         self._is_due.set()
 
     def free_space(self) -> None:
-        """Start a checkpoint, and apply local retention to all partitions, including the idle ones."""
+        """Start an offload, and apply local retention to all partitions, including the idle ones."""
         self.request()
         self._evictable.update(owned.partition for owned in self._context.owned.values())
         self._has_evictable.set()
 
-    async def checkpoint(self, partitions: Collection[OwnedPartition]) -> None:
-        """Return when the records appended so far are checkpointed. If the caller is cancelled, the work continues.
+    async def offload(self, partitions: Collection[OwnedPartition]) -> None:
+        """Return when the records appended so far are offloaded. If the caller is cancelled, the work continues.
 
         Args:
             partitions: Owned partitions. Those that are deleted or released meanwhile are skipped.
@@ -148,7 +154,7 @@ class Checkpointer:
             WriterFenced: The writer is fenced.
             StorageError: A local log is damaged or has failed.
         """
-        await asyncio.shield(self._tasks.spawn("checkpoint", self._run_on_demand(list(partitions))))
+        await asyncio.shield(self._tasks.spawn("offload", self._run_on_demand(list(partitions))))
 
     async def _run_on_demand(self, subset: list[OwnedPartition]) -> None:
         members = set(subset)
@@ -162,7 +168,7 @@ class Checkpointer:
     async def _run_periodically(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._context.config.checkpoint_interval_ms / 1000):
+                async with asyncio.timeout(self._context.config.offload_interval_ms / 1000):
                     await self._is_due.wait()
             await self._run_until_complete(None)
             self._completed_s = time.monotonic()
@@ -192,7 +198,7 @@ class Checkpointer:
                     raise
                 self.failure_count += 1
                 self.last_error = str(error)
-                logger.warning("checkpoint failed retry_ms=%d reason=%s", delay_s * 1000, error)
+                logger.warning("offload failed retry_ms=%d reason=%s", delay_s * 1000, error)
             finally:
                 if subset is None:
                     self._periodic_captures = []
@@ -200,7 +206,7 @@ class Checkpointer:
             await asyncio.sleep(delay_s)
 
     async def _run_round(self, subset: list[OwnedPartition] | None) -> bool:
-        """Checkpoint some partitions, or all of them and trim the WAL. Return False if the round must be repeated."""
+        """Offload some partitions, or all of them and trim the WAL. Return False if the round must be repeated."""
         sequence, started_s = 0, time.monotonic()
         captures: list[_Capture] = []
         if subset is None:
@@ -215,17 +221,19 @@ class Checkpointer:
             return True
         for capture in captures:
             try:
-                await self._wal.wait_committed(capture.owned.partition, capture.checkpoint.offset)
+                await self._wal.wait_committed(capture.owned.partition, capture.state.offset)
             except PartitionError:
                 if self._is_owned(capture.owned):
                     return False  # it is being deleted, or the writer is about to end
-        slices: list[Slice] = []
+        planned: list[PlannedSegment] = []
         for capture in captures:
             if self._is_owned(owned := capture.owned):
-                chunks = self._wal.get_stored_chunks(owned.partition, owned.checkpoint_offset)
+                chunks = self._wal.get_stored_chunks(owned.partition, owned.offloaded_offset)
                 log = owned.partition.log
-                slices += [link_slice(source, chunks, log) for source in capture.slices] if chunks else capture.slices
-        async with upload_slices(self._context, slices) as packs, self._commit_lock:
+                planned += (
+                    [link_segment(source, chunks, log) for source in capture.planned] if chunks else capture.planned
+                )
+        async with upload_segments(self._context, planned) as packs, self._commit_lock:
             return await self._commit(captures, packs, sequence, started_s)
 
     async def _commit(self, captures: list[_Capture], packs: UploadedPacks, sequence: int, started_s: float) -> bool:
@@ -237,19 +245,19 @@ class Checkpointer:
             owned = capture.owned
             if not self._is_owned(owned):
                 continue
-            if owned.checkpoint_offset != capture.start_offset:
-                is_complete &= owned.checkpoint_offset >= capture.checkpoint.offset  # another round was first
-            elif len(segments[owned.id]) < len(capture.slices):
+            if owned.offloaded_offset != capture.start_offset:
+                is_complete &= owned.offloaded_offset >= capture.state.offset  # another round was first
+            elif len(segments[owned.id]) < len(capture.planned):
                 is_complete = False  # the log was closed, or its segments have changed
             else:
                 accepted.append(capture)
         trim_sequence = sequence if is_complete and sequence > self._trimmed_sequence else 0
         if not accepted and not trim_sequence:
             return is_complete
-        await self._context.database.commit_checkpoint(
+        await self._context.database.commit_offload(
             objects=packs.objects,
             segments=[segment for capture in accepted for segment in segments[capture.owned.id]],
-            checkpoints=[capture.checkpoint for capture in accepted],
+            states=[capture.state for capture in accepted],
             trim_sequence=trim_sequence,
             linked_keys=packs.linked_keys.items(),
         )
@@ -271,8 +279,8 @@ class Checkpointer:
 
 def _has_changed(owned: OwnedPartition) -> bool:
     log = owned.partition.log
-    has_new_records = log.log_end_offset > owned.checkpoint_offset
-    return has_new_records or owned.has_other_sources or get_progress(log) != log.state.checkpoint_progress
+    has_new_records = log.log_end_offset > owned.offloaded_offset
+    return has_new_records or owned.has_other_sources or get_progress(log) != log.state.offloaded_progress
 
 
 def _capture(owned: OwnedPartition) -> _Capture:
@@ -280,15 +288,15 @@ def _capture(owned: OwnedPartition) -> _Capture:
     log.state.ensure_open()
     return _Capture(
         owned=owned,
-        start_offset=owned.checkpoint_offset,
+        start_offset=owned.offloaded_offset,
         progress=get_progress(log),
-        checkpoint=PartitionCheckpoint(owned.id, log.latest_epoch, log.log_end_offset, encode_state(log)),
-        slices=plan_slices(owned.id, log, owned.checkpoint_offset, log.log_end_offset),
+        state=OffloadedState(owned.id, log.latest_epoch, log.log_end_offset, encode_state(log)),
+        planned=plan_segments(owned.id, log, owned.offloaded_offset, log.log_end_offset),
     )
 
 
 def _apply(capture: _Capture, segments: list[RemoteSegment]) -> None:
     owned, log = capture.owned, capture.owned.partition.log
     owned.remote.replace((), [segment for segment in segments if segment.end_offset > log.log_start_offset])
-    owned.checkpoint_offset, owned.has_other_sources = capture.checkpoint.offset, False
-    log.on_checkpointed(owned.checkpoint_offset, capture.progress)
+    owned.offloaded_offset, owned.has_other_sources = capture.state.offset, False
+    log.on_offloaded(owned.offloaded_offset, capture.progress)

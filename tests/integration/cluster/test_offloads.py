@@ -1,4 +1,4 @@
-"""Checkpoints, restored logs and remote reads, with a real database, WAL and object store in the test's process."""
+"""Offloads, restored logs and remote reads, with a real database, WAL and object store in the test's process."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import pytest
 
 from odradek.broker.cluster import database
 from odradek.broker.cluster.catalog import packs
-from odradek.broker.cluster.catalog.checkpoint_state import restore_log
-from odradek.broker.cluster.catalog.checkpointer import Checkpointer
 from odradek.broker.cluster.catalog.merge import plan_merges
-from odradek.broker.cluster.catalog.packs import Slice, plan_slices, upload_slices
+from odradek.broker.cluster.catalog.offloaded_state import restore_log
+from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.catalog.packs import PlannedSegment, plan_segments, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.schema import ensure_schema
@@ -77,7 +77,7 @@ class Node:
         self.database = ClusterDatabase(url, Writer(number + 1, NODE_ID, lambda _: None))
         self.failures: list[BaseException] = []
         self.context = ClusterContext(
-            config=ClusterConfig(checkpoint_interval_ms=3_600_000),
+            config=ClusterConfig(offload_interval_ms=3_600_000),
             writer=self.database.writer,
             database=self.database,
             store=self.store,
@@ -86,7 +86,7 @@ class Node:
             image=self.host.image,
         )
         self.wal = WriteAheadLog(self.context)
-        self.checkpointer = Checkpointer(self.context, self.wal)
+        self.offloader = Offloader(self.context, self.wal)
         tiered = TieredHost(self.host)
         tiered.store.get_range = self.store.get_range
         self.reader = tiered.reader
@@ -97,10 +97,10 @@ class Node:
             await self.database.fence(other, None)
         await self.store.claim("cluster")
         self.wal.start()
-        self.checkpointer.start()
+        self.offloader.start()
 
     async def close(self) -> None:
-        for component in (self.checkpointer, self.wal, self.reader, self.store):
+        for component in (self.offloader, self.wal, self.reader, self.store):
             await component.close()
         self.database.close()
         self.host.executors.close()
@@ -119,9 +119,7 @@ class Node:
         log.advance_high_watermark(log.log_end_offset)
         self.host.set_leader(topic, NODE_ID, self.epoch)
         self.wal.attach(partition_id, partition)
-        owned = OwnedPartition(
-            partition_id, partition, remote, stored.checkpoint_offset, len(stored.source_writers) > 1
-        )
+        owned = OwnedPartition(partition_id, partition, remote, stored.offloaded_offset, len(stored.source_writers) > 1)
         self.context.owned[partition_id] = owned
         return owned
 
@@ -130,11 +128,11 @@ class Node:
         await self.wal.wait_committed(owned.partition, result.last_offset + 1)
         return result
 
-    async def checkpoint_all(self) -> None:
+    async def offload_all(self) -> None:
         """Run a periodic round, which must have something to do."""
-        count = self.checkpointer.duration_seconds.count
-        self.checkpointer.request()
-        await wait_for(lambda: self.checkpointer.duration_seconds.count > count or self.failures)
+        count = self.offloader.duration_seconds.count
+        self.offloader.request()
+        await wait_for(lambda: self.offloader.duration_seconds.count > count or self.failures)
         assert not self.failures
 
     async def count_wal_rows(self) -> int:
@@ -181,11 +179,11 @@ async def take_over(postgres: Postgres, tmp_path: Path) -> AsyncIterator[TakeOve
 
 @pytest.fixture
 def object_wal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Commit all batches in objects, and link slices from 200 bytes on."""
+    """Commit all batches in objects, and link segments from 200 bytes on."""
     monkeypatch.setattr(wal.InlineBudget, "admit", lambda *_, is_forced: is_forced)
     monkeypatch.setattr(wal, "OBJECT_LINGER_S", 0)
     monkeypatch.setattr(wal, "UPLOAD_TIMEOUT_S", 600)
-    monkeypatch.setattr(packs, "LARGE_SLICE_BYTES", 200)
+    monkeypatch.setattr(packs, "LARGE_SEGMENT_BYTES", 200)
     monkeypatch.setattr(packs, "MIN_LINKED_CHUNK_BYTES", 0)
 
 
@@ -242,10 +240,10 @@ async def test_restored_log_equals_an_uninterrupted_one(
             marker = build_marker(is_abort=rng.random() < 0.7, timestamp=NOW, **fields)
             await append(bytes(marker), AppendOrigin.COORDINATOR)
         elif 0.82 <= action < 0.95:
-            if owned.checkpoint_offset < expected.log_end_offset and rng.random() < 0.5:
-                await node.checkpoint_all()
+            if owned.offloaded_offset < expected.log_end_offset and rng.random() < 0.5:
+                await node.offload_all()
                 assert await node.count_wal_rows() == 0
-            await node.checkpointer.checkpoint([owned])
+            await node.offloader.offload([owned])
             if rng.random() < 0.5:
                 run_retention(owned.partition.log, NOW)
         elif action >= 0.95:
@@ -254,7 +252,7 @@ async def test_restored_log_equals_an_uninterrupted_one(
             owned = await node.open()
         assert describe_state(owned.partition.log) == describe_state(expected), step
     await compare_remote_reads()
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     node = await take_over()
     owned = await node.open()
     await compare_remote_reads()
@@ -266,28 +264,28 @@ async def test_restored_log_equals_an_uninterrupted_one(
     expected.close()
 
 
-async def test_idle_partitions_cost_nothing_but_inherited_ones_are_checkpointed(take_over: TakeOver) -> None:
+async def test_idle_partitions_cost_nothing_but_inherited_ones_are_offloaded(take_over: TakeOver) -> None:
     node = await take_over()
-    await node.checkpointer.checkpoint([await node.open()])
-    assert node.checkpointer.duration_seconds.count == 0
+    await node.offloader.offload([await node.open()])
+    assert node.offloader.duration_seconds.count == 0
     node = await take_over()
     owned = await node.open()
-    await node.checkpoint_all()
+    await node.offload_all()
     assert (await node.database.read_partitions([owned.id]))[owned.id].source_writers == [node.database.writer.id]
-    await node.checkpointer.checkpoint([owned])
-    assert (node.checkpointer.duration_seconds.count, node.checkpointer.uploaded_bytes) == (1, 0)
+    await node.offloader.offload([owned])
+    assert (node.offloader.duration_seconds.count, node.offloader.uploaded_bytes) == (1, 0)
 
 
-async def test_small_slices_share_a_pack_and_need_one_download(
+async def test_small_segments_share_a_pack_and_need_one_download(
     take_over: TakeOver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(packs, "LARGE_SLICE_BYTES", 2 << 20)
+    monkeypatch.setattr(packs, "LARGE_SEGMENT_BYTES", 2 << 20)
     node, config = await take_over(), replace(CACHE, segment_bytes=1 << 30)
     small, other, large = [await node.open(topic, config) for topic in ("small", "other", "large")]
     for owned, size in [(small, 1), (large, 900_000), (large, 900_000), (large, 900_000), (other, 1)]:
         await node.append(owned, batch(value=bytes(size)))
     contents = [await node.read_all(owned) for owned in (small, large)]
-    await node.checkpoint_all()
+    await node.offload_all()
     assert small.remote.find(0).pack_key == other.remote.find(0).pack_key != large.remote.find(0).pack_key
     node = await take_over()
     assert await node.read_all(await node.open("small")) == contents[0]
@@ -296,7 +294,7 @@ async def test_small_slices_share_a_pack_and_need_one_download(
 
 
 @pytest.mark.usefixtures("object_wal")
-async def test_linked_slices_keep_their_wal_objects_instead_of_copying_them(
+async def test_linked_segments_keep_their_wal_objects_instead_of_copying_them(
     take_over: TakeOver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = await take_over()
@@ -305,7 +303,7 @@ async def test_linked_slices_keep_their_wal_objects_instead_of_copying_them(
     def append() -> None:
         owned.partition.append(batch(value=bytes(10_000)))
 
-    # The first object spans a segment roll and a checkpoint, and is closed by its size.
+    # The first object spans a segment roll and an offload, and is closed by its size.
     with monkeypatch.context() as patch:
         patch.setattr(wal, "OBJECT_LINGER_S", 600)
         patch.setattr(wal, "MAX_OBJECT_BYTES", 40_000)
@@ -313,14 +311,14 @@ async def test_linked_slices_keep_their_wal_objects_instead_of_copying_them(
             append()
         wait_committed = node.wal.wait_committed
         patch.setattr(node.wal, "wait_committed", lambda *arguments: append() or wait_committed(*arguments))
-        await node.checkpointer.checkpoint([owned])
+        await node.offloader.offload([owned])
     await node.append(owned, batch(value=bytes(1000)))
-    await node.checkpoint_all()
+    await node.offload_all()
     assert [segment.end_offset for segment in owned.remote] == [2, 3, 5]
     assert owned.remote.find(0).pack_key == owned.remote.find(2).pack_key
-    assert node.checkpointer.uploaded_bytes < 1000 and await node.count_wal_rows() == 0
+    assert node.offloader.uploaded_bytes < 1000 and await node.count_wal_rows() == 0
     assert not plan_merges(list(owned.remote), CACHE, (), ())
-    assert not await node.database.find_shared_slices([owned.id.topic_id], 0, 10)
+    assert not await node.database.find_shared_segments([owned.id.topic_id], 0, 10)
 
     content, node = read_all(owned.partition.log), await take_over()
     owned = await node.open()
@@ -334,7 +332,7 @@ async def test_linked_slices_keep_their_wal_objects_instead_of_copying_them(
 
 @pytest.mark.usefixtures("object_wal")
 @pytest.mark.parametrize("obstacle", ["inline batch", "other topic", "small chunks", "compaction"])
-async def test_other_slices_are_uploaded(take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, obstacle: str) -> None:
+async def test_other_segments_are_uploaded(take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, obstacle: str) -> None:
     node, policy = await take_over(), "compact" if obstacle == "compaction" else "delete"
     owned, other = await node.open(config=LogConfig(is_cache=True, cleanup_policy={policy})), await node.open("other")
     if obstacle == "small chunks":
@@ -345,8 +343,8 @@ async def test_other_slices_are_uploaded(take_over: TakeOver, monkeypatch: pytes
         if (obstacle, index) == ("other topic", 1):
             other.partition.append(batch())
         await node.append(owned, batch(value=bytes(1000)))
-    await node.checkpointer.checkpoint([owned])
-    assert node.checkpointer.uploaded_bytes > 3000
+    await node.offloader.offload([owned])
+    assert node.offloader.uploaded_bytes > 3000
 
 
 async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
@@ -357,12 +355,12 @@ async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
     owned = await node.open()
     await node.append(owned, batch())
     node.store.before_put = fail
-    node.checkpointer.request()
-    await wait_for(lambda: node.checkpointer.failure_count >= 2)
+    node.offloader.request()
+    await wait_for(lambda: node.offloader.failure_count >= 2)
     assert run_retention(owned.partition.log, NOW) == 0
     assert await node.count_wal_rows() == 1
     node.store.before_put = None
-    await wait_for(lambda: owned.checkpoint_offset == 1)
+    await wait_for(lambda: owned.offloaded_offset == 1)
     assert await node.count_wal_rows() == 0
 
 
@@ -383,16 +381,16 @@ async def test_concurrent_rounds_register_each_record_once(take_over: TakeOver, 
     for is_periodic in (is_periodic_round_older, not is_periodic_round_older):
         await node.append(moved, batch())
         if is_periodic:
-            node.checkpointer.request()
+            node.offloader.request()
         else:
-            rounds.append(asyncio.ensure_future(node.checkpointer.checkpoint([moved])))
+            rounds.append(asyncio.ensure_future(node.offloader.offload([moved])))
         count = len(gates)
         await wait_for(lambda: len(gates) > count)  # noqa: B023
     gates[is_periodic_round_older].set()
     await rounds[0]  # without waiting for the periodic round
-    assert (moved.checkpoint_offset, await node.count_wal_rows()) == (1 + is_periodic_round_older, 3)
+    assert (moved.offloaded_offset, await node.count_wal_rows()) == (1 + is_periodic_round_older, 3)
     gates[not is_periodic_round_older].set()
-    await wait_for(lambda: (moved.checkpoint_offset, other.checkpoint_offset) == (2, 1))
+    await wait_for(lambda: (moved.offloaded_offset, other.offloaded_offset) == (2, 1))
     content = await node.read_all(moved)
     node = await take_over()
     assert await node.read_all(await node.open("moved")) == content
@@ -403,13 +401,13 @@ async def test_a_move_does_not_repeat_the_upload_of_a_periodic_round(take_over: 
     moved = await node.open()
     await node.append(moved, batch())
     node.store.before_put = lambda: uploads.append(None) or gate.wait()
-    node.checkpointer.request()
+    node.offloader.request()
     await wait_for(lambda: uploads)
-    move = asyncio.ensure_future(node.checkpointer.checkpoint([moved]))
+    move = asyncio.ensure_future(node.offloader.offload([moved]))
     await node.append(moved, batch())  # meanwhile, the move starts
     gate.set()
     await move
-    assert (moved.checkpoint_offset, len(uploads)) == (2, 2)
+    assert (moved.offloaded_offset, len(uploads)) == (2, 2)
 
 
 async def test_a_topic_that_is_deleted_during_the_upload_is_skipped(take_over: TakeOver) -> None:
@@ -421,8 +419,8 @@ async def test_a_topic_that_is_deleted_during_the_upload_is_skipped(take_over: T
     for owned in (deleted, kept):
         await node.append(owned, batch())
     node.store.before_put = delete
-    await node.checkpoint_all()
-    assert (deleted.checkpoint_offset, kept.checkpoint_offset, await node.count_wal_rows()) == (0, 1, 0)
+    await node.offload_all()
+    assert (deleted.offloaded_offset, kept.offloaded_offset, await node.count_wal_rows()) == (0, 1, 0)
 
 
 async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(take_over: TakeOver) -> None:
@@ -432,24 +430,28 @@ async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(tak
     content = await node.read_all(owned)
     (path,) = Path(owned.partition.log.path).glob("*.log")  # noqa: ASYNC240
     path.write_bytes(content[:-2] + b"xx")
-    node.checkpointer.request()
+    node.offloader.request()
     await wait_for(lambda: node.failures)
     assert isinstance(node.failures[0], CorruptRecord)
     node = await take_over()
     assert await node.read_all(await node.open()) == content
 
 
-async def test_inner_ranges_and_buffers_can_replace_slices(take_over: TakeOver) -> None:
+async def test_inner_ranges_and_buffers_can_replace_segments(take_over: TakeOver) -> None:
     node = await take_over()
     owned = await node.open()
     for _ in range(12):
         await node.append(owned, batch(2))
-    await node.checkpointer.checkpoint([owned])
+    await node.offloader.offload([owned])
     log = owned.partition.log
     content = read_all(log)
     head = MemoryUpload(content[: len(content) // 6], OffsetRange(0, 4), log.epoch_entries(), NOW)
-    slices = [Slice(owned.id, head), *plan_slices(owned.id, log, 4, 10), *plan_slices(owned.id, log, 10, 24)]
-    async with upload_slices(node.context, slices) as uploaded:
+    planned = [
+        PlannedSegment(owned.id, head),
+        *plan_segments(owned.id, log, 4, 10),
+        *plan_segments(owned.id, log, 10, 24),
+    ]
+    async with upload_segments(node.context, planned) as uploaded:
         await node.database.replace_segments(objects=uploaded.objects, removed=owned.remote, added=uploaded.segments)
     node = await take_over()
     owned = await node.open()

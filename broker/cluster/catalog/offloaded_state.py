@@ -1,4 +1,4 @@
-"""Opening a partition's log at its checkpoint."""
+"""Opening a partition's log at its offloaded offset."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from odradek.storage.remote.metadata import RemoteLog
 
 
 def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
-    """Make a new, empty log continue at a partition's checkpoint. Creates a few files; may run in any thread.
+    """Make a new, empty log continue at the offloaded offset. Creates a few files; may run in any thread.
 
-    The stored log start offset may be above the checkpoint. The caller must then apply it after replaying the WALs.
-    If scheduled records below the checkpoint are unreleased, the delivery watermark stops until they are local.
+    The stored log start offset may be above the offloaded offset. Apply it after replaying the WALs.
+    If scheduled records below the offloaded offset are unreleased, the delivery watermark stops until they are local.
 
     Args:
         log: The log, which nothing else uses yet.
@@ -27,8 +27,8 @@ def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
         StorageFailure: A file operation failed.
     """
     state = StoredState(0, 0, 0, [], []) if stored.state is None else decode_state(stored.state)
-    if state.end_offset != stored.checkpoint_offset:
-        raise CorruptSnapshot(f"the partition state is for offset {state.end_offset}, not {stored.checkpoint_offset}")
+    if state.end_offset != stored.offloaded_offset:
+        raise CorruptSnapshot(f"the partition state is for offset {state.end_offset}, not {stored.offloaded_offset}")
     remote = RemoteLog(stored.segments)
-    restore_state(log, state, remote, min(stored.log_start_offset, stored.checkpoint_offset))
+    restore_state(log, state, remote, min(stored.log_start_offset, stored.offloaded_offset))
     return remote
