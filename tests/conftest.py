@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,8 @@ import pytest
 from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled
-from tests.support import java
-from tests.support.broker import BrokerFactory, BrokerProcess, broker_class, is_reference_run
+from tests.support import java, sweeps
+from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
 from tests.support.cluster import ClusterFactory, open_cluster_factory
 from tests.support.fault_proxy import FaultProxy
 from tests.support.postgres import Postgres
@@ -23,8 +24,10 @@ from tests.support.seaweedfs import S3Location, SeaweedFS
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
-DEFAULT_SEED = 1
+TESTED_FILES = ROOT / "build/ci/tested-files"
+YOUNG_GC_THRESHOLD = 20_000
 FIXTURE_MARKERS = {
+    "browser": "browser",
     "kcat": "external",
     "own_postgres": "external",
     "postgres": "external",
@@ -36,6 +39,7 @@ FIXTURE_MARKERS = {
 
 settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))
 settings.load_profile("odradek")
+BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -43,6 +47,18 @@ def pytest_configure(config: pytest.Config) -> None:
     """Make SEED apply to Hypothesis too."""
     if os.environ.get("SEED"):
         config.option.hypothesis_seed = os.environ["SEED"]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the million objects that collection creates. This halves its time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(YOUNG_GC_THRESHOLD)
+        gc.enable()
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
@@ -68,6 +84,13 @@ def pytest_report_header() -> str:
     return f"odradek: {_compiled.describe_build()}"
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the files in which a test has passed, so that `.ci/run` can check that none is omitted."""
+    if is_ci() and TESTED_FILES.parent.exists():
+        with TESTED_FILES.open("a") as file:
+            file.writelines({f"{report.fspath}\n" for report in terminalreporter.getreports("passed")})
+
+
 def _rank(item: pytest.Item) -> int:
     suite = item.path.relative_to(Path(__file__).parent).parts[0]
     return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
@@ -76,13 +99,13 @@ def _rank(item: pytest.Item) -> int:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the tests and skip those that cannot run here.
 
-    A missing JVM skips JVM tests locally but fails them on CI. Tests marked `pure` run in `make test-pure`.
+    A missing JVM skips JVM tests locally but fails them on CI. `make test` runs the tests marked `pure` separately.
     """
     items.sort(key=_rank)
     reason = java.unavailable_reason()
     for item in items:
         if _compiled.is_compiled() and item.get_closest_marker("pure"):
-            item.add_marker(pytest.mark.skip(reason="requires the pure Python modules; run make test-pure"))
+            item.add_marker(pytest.mark.skip(reason="requires the pure Python modules; set ODRADEK_PURE=1"))
         if reason and item.get_closest_marker("jvm") and not is_ci():
             item.add_marker(pytest.mark.skip(reason=reason))
 
@@ -90,7 +113,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def seed() -> int:
     """The random seed for this run: fixed, unless SEED is set."""
-    return int(os.environ.get("SEED") or DEFAULT_SEED)
+    return sweeps.SEED
 
 
 @pytest.fixture

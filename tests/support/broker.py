@@ -17,7 +17,7 @@ import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.support import batches, java, segment_files, tool_host
+from tests.support import batches, fork_server, java, segment_files, tool_host
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 from tests.support.routing_client import GROUP_KEY, RoutingClient
@@ -51,6 +51,8 @@ class BrokerProcess:
     start_timeout_s = 30.0
     stop_timeout_s = 30.0
     log_name = "broker.log"
+    # Whether to start from the fork server where possible. Only pytest sets this: benchmarks measure a real startup.
+    should_fork = False
 
     def __init__(
         self,
@@ -72,7 +74,7 @@ class BrokerProcess:
         # Tests may change these while the broker is stopped.
         self.properties = {**self.default_properties(), **(properties or {})}
         # The running process; None before the first start and after each stop.
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | fork_server.ForkedProcess | None = None
         # Position in the log file where the current process's output begins.
         self._log_start = 0
         directory.mkdir(parents=True, exist_ok=True)
@@ -156,10 +158,14 @@ class BrokerProcess:
         self.prepare()
         python_path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
         environment = {**os.environ, "PYTHONPATH": python_path, **self.environment}
+        command = self.command()
         with self.log_path.open("ab") as log:
             self._log_start = log.tell()
+            if self.should_fork and fork_server.can_fork(command, self.environment):
+                self.process = fork_server.ForkedProcess(command, self.directory, environment, self.log_path)
+                return
             self.process = subprocess.Popen(
-                self.command(),
+                command,
                 cwd=self.directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,
