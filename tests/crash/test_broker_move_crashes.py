@@ -37,9 +37,10 @@ from tests.support.sim.moving_broker import (
     MovingBroker,
     PartitionHistory,
 )
+from tests.support.sweeps import sized
 
 CHECKPOINTS = ("recovery-point-offset-checkpoint", "log-start-offset-checkpoint", "replication-offset-checkpoint")
-STRIDE = int(os.environ.get("MOVE_CRASH_STRIDE", "17"))
+STRIDE = sized(53, full=17)
 
 
 @pytest.fixture(autouse=True)

@@ -37,10 +37,11 @@ from tests.support.damage import (
     write_image,
 )
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import sized
 from tests.support.transactions import without_aborted
 
 SEED = 18
-QUICK_STRIDE = 11
+QUICK_STRIDE = sized(23, full=11)
 DECODERS = ("--deep-iteration", "--offsets-decoder", "--transaction-log-decoder", "--cluster-metadata-decoder")
 
 
@@ -163,7 +164,7 @@ def test_sampled_damage_loses_no_intact_batch(images: dict[str, Image], shutdown
 @pytest.mark.jvm
 @pytest.mark.parametrize("shutdown", ["clean", "unclean"])
 def test_kafka_finds_no_fault_after_any_repair(images: dict[str, Image], shutdown: str, tmp_path: Path) -> None:
-    for number, files in enumerate(run_sweep(images[shutdown], tmp_path / "data", 1).repaired_logs):
+    for number, files in enumerate(run_sweep(images[shutdown], tmp_path / "data", sized(5, full=1)).repaired_logs):
         write_image(tmp_path / "repaired" / str(number), dict(files))
     for log, decoder in zip(LOGS, DECODERS, strict=True):
         paths = [str(path) for path in tmp_path.glob(f"repaired/*/{log}/*") if path.stat().st_size]

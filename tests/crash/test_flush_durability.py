@@ -30,10 +30,11 @@ from tests.support.sim.logs import (
     read_base_offsets,
 )
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import SEED, sized
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=4 * SIZE, index_interval_bytes=10 * SIZE, segment_index_bytes=1200)
-SEEDS = range(int(os.environ.get("SEED", "1")), int(os.environ.get("SEED", "1")) + 60)
+SEEDS = range(SEED, SEED + sized(20, full=60))
 
 
 @pytest.fixture(autouse=True)

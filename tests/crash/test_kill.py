@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
@@ -21,8 +20,8 @@ from tests.crash.workloads import (
 from tests.support import batches
 from tests.support.broker import BrokerFactory, BrokerProcess
 from tests.support.raw_client import eventually
+from tests.support.sweeps import sized
 
-ROUNDS = int(os.environ.get("ODRADEK_TEST_KILLS", "50"))
 # About one startup in five is killed during recovery.
 KILLS = KillSchedule(uptime_range_s=(0, 0.8), max_startup_s=0.4, startup_kill_probability=0.2)
 GROUP = "survivors"
@@ -31,11 +30,7 @@ GROUP = "survivors"
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("preallocate", "rounds"),
-    [
-        ("false", 3),
-        pytest.param("false", ROUNDS, marks=pytest.mark.slow),
-        pytest.param("true", -(-ROUNDS // 5), marks=pytest.mark.slow),
-    ],
+    [("false", sized(3, full=50)), pytest.param("true", sized(5, full=10), marks=pytest.mark.slow)],
 )
 def test_acknowledged_records_are_not_lost_or_duplicated_across_kills(
     broker_factory: BrokerFactory, rng: random.Random, preallocate: str, rounds: int

@@ -18,7 +18,7 @@ from tests.support.disk import active_base_offset, checkpointed_offset, partitio
 from tests.support.process_exit import wait_for_exit
 from tests.support.raw_client import RawClient, eventually
 
-ROUNDS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 5
+ROUNDS = 10
 TOPIC = "compacted"
 KEYS = 300
 DEADLINE_S = 20

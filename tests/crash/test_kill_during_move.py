@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import sys
@@ -15,6 +14,7 @@ from tests.crash.workloads import IdempotentProducer, Ledger, NonIdempotentProdu
 from tests.support import batches, log_dirs
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.sweeps import sized
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires kill points inside the Odradek process")
 
@@ -43,7 +43,7 @@ REQUIRED_KILL_POINTS = (
     "write recovery-point-offset-checkpoint.tmp of first",
     "unlink delete .log",
 )
-SAMPLED_KILL_POINTS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 10
+SAMPLED_KILL_POINTS = sized(1, full=5)
 
 
 class KillPointBroker(BrokerProcess):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
@@ -28,7 +27,7 @@ TOPICS = {"later": "false", "later-direct": "true"}  # values of the preallocate
 PARTITIONS = 6
 TOPIC_PARTITIONS = [(topic, partition) for topic in TOPICS for partition in range(PARTITIONS)]
 UNCERTAINTY_MS = 60
-ROUNDS = int(os.environ.get("ODRADEK_TEST_KILLS", "50")) // 12
+ROUNDS = 4
 KILLS = KillSchedule(uptime_range_s=(0.1, 0.5), max_startup_s=0.3, startup_kill_probability=0.25)
 PROPERTIES = {
     "odradek.log.delivery.clock.uncertainty.ms": str(UNCERTAINTY_MS),

@@ -25,6 +25,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import SEED, sampled
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=6 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=1200)
@@ -193,15 +194,14 @@ def test_log_recovers_from_crash_at_any_call(tmp_path, write_mode, seeds):
     reference = split_batches(stored.rstrip(b"\0") + b"\0" if is_direct else stored)
     calls = fs.calls
     assert calls > 100
-    first_seed = int(os.environ.get("SEED", "1"))
-    for crash_at in range(calls):
+    for crash_at in sampled(range(calls), one_in=5):
         root = tmp_path / f"run-{crash_at}"
         (root / "t-0").mkdir(parents=True)
         fs = CrashFS(str(root), crash_at=crash_at, direct_block_bytes=block_bytes)
         guarantees = Guarantees()
         with pytest.raises(SimulatedCrash):
             run_scenario(fs, str(root), guarantees, config, defer_writes=defer_writes)
-        for seed in range(first_seed, first_seed + seeds):
+        for seed in range(SEED, SEED + seeds):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
             check_recovered_log(after, guarantees, reference, f"crash_at={crash_at} SEED={seed}")
@@ -332,8 +332,7 @@ def test_crash_during_deletion_preserves_log_start_offset_and_retained_records(t
     reference = reference_batches(tmp_path)
     calls = fs.calls
     assert calls > 100
-    first_seed = int(os.environ.get("SEED", "1"))
-    for crash_at in range(calls):
+    for crash_at in sampled(range(calls), one_in=5):
         root = tmp_path / "run"
         shutil.rmtree(root, ignore_errors=True)
         (root / "t-0").mkdir(parents=True)
@@ -341,7 +340,7 @@ def test_crash_during_deletion_preserves_log_start_offset_and_retained_records(t
         guarantees = DeletionGuarantees()
         with pytest.raises(SimulatedCrash):
             run_deletion_scenario(fs, str(root), guarantees)
-        for seed in range(first_seed, first_seed + 2):
+        for seed in range(SEED, SEED + 2):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
             check_deletions(after, guarantees, reference, f"crash_at={crash_at} SEED={seed}")

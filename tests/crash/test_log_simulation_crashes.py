@@ -2,8 +2,7 @@
 
 The script covers producers, transactions, rolls, deletion, compaction, checkpoints and shutdowns. A second script
 covers local retention and moves of a tiered log. After each crash the recovered log is compared with the simulation's
-model, and the simulation continues. By default every third call is tested, starting at a seed-dependent one; STRIDE=1
-tests all.
+model, and the simulation continues.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from tests.support.sim import log_cleaning, log_moves, log_restarts, log_steps, 
 from tests.support.sim.crash_fs import SimulatedCrash
 from tests.support.sim.log_checks import check_log
 from tests.support.sim.log_simulation import CONFIG, LogSimulation
+from tests.support.sweeps import sampled
 
-STRIDE = int(os.environ.get("STRIDE", "3"))
 SCRIPT = [
     *[log_steps.append, log_steps.append_idempotent, log_steps.append_transactional, log_steps.append_transactional]
     * 2,
@@ -146,7 +145,7 @@ def crash_at_each_call(start: Callable[[], LogSimulation], script: Sequence[Call
     calls = simulation.fs.calls
     simulation.manager.close(clean=False)
     assert calls - first > 150
-    for crash_at in range(first + seed % STRIDE, calls, STRIDE):
+    for crash_at in sampled(range(first, calls), one_in=7):
         simulation = start()
         simulation.fs.crash_at = crash_at
         try:

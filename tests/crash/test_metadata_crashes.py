@@ -24,6 +24,7 @@ from odradek.storage.types import TopicPartition
 from tests.support.partition_host import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import SEED, sampled
 
 VOTER = Voter(1, b"directory of one")
 TP = TopicPartition("__cluster_metadata", 0)
@@ -125,15 +126,14 @@ def test_metadata_log_loads_after_crash_at_any_call(tmp_path: Path) -> None:
     assert 0 < sum(name.endswith(".log") for name in remaining) < 4
     assert not any(name.endswith(".deleted") for name in remaining)
     assert fs.calls > 100
-    first_seed = int(os.environ.get("SEED", "1"))
-    for crash_at in range(fs.calls):
+    for crash_at in sampled(range(fs.calls), one_in=3):
         root = tmp_path / f"run-{crash_at}"
         shutil.copytree(formatted, root)
         crashing = CrashFS(str(root), crash_at=crash_at)
         simulations: list[MetadataSimulation] = []
         with pytest.raises(SimulatedCrash):
             run_scenario(crashing, str(root), simulations)
-        for seed in range(first_seed, first_seed + SEEDS_PER_CALL):
+        for seed in range(SEED, SEED + SEEDS_PER_CALL):
             after = str(tmp_path / "after")
             crashing.write_crash_image(after, seed)
             check(after, simulations, f"crash_at={crash_at} SEED={seed}")

@@ -2,7 +2,7 @@
 
 A restart must find one complete log, either under the partition's name or as a future log in the assigned directory,
 and never two current or two future logs. The move must then be able to complete. Metadata assignments are modeled as
-immediately committed. By default every third call is tested; STRIDE=1 tests all.
+immediately committed.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import append, batch, batch_headers
 from tests.support.sim.moves import begin_move, catch_up
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import sampled
 
-STRIDE = int(os.environ.get("STRIDE", "3"))
 SEEDS = range(4)
 TP = TopicPartition("t", 0)
 TOPIC_ID = bytes(range(16))
@@ -254,7 +254,7 @@ def crash_at_each_call(
     run(baseline)
     baseline.manager.close(clean=False)
     assert baseline.fs.calls - first > 20
-    for crash_at in range(first + seed % STRIDE, baseline.fs.calls, STRIDE):
+    for crash_at in sampled(range(first, baseline.fs.calls), one_in=7):
         broker = begin()
         broker.fs.crash_at = crash_at
         with pytest.raises(SimulatedCrash):

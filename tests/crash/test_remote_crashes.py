@@ -53,6 +53,7 @@ from tests.support.broker import BrokerProcess
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
 from tests.support.segment_files import segment_paths
 from tests.support.sim.crash_fs import CrashFS
+from tests.support.sweeps import sized
 from tests.support.tiered import append_numbered, create_tiered_topic, read_numbered, tiered_properties
 from tests.support.transactional_producer import RawProducer
 
@@ -465,16 +466,17 @@ async def run_io_inline(self: Executors, log_dir: str, call: Callable[[], T]) ->
     return call()
 
 
-@pytest.mark.parametrize("stride", [12, pytest.param(1, marks=pytest.mark.slow)])
-async def test_power_failure_at_each_step(tmp_path: Path, monkeypatch, rng, stride: int):
+async def test_power_failure_at_each_step(tmp_path: Path, monkeypatch, rng):
     root = tmp_path / "original"
     (root / "data").mkdir(parents=True)
     history, mirror, fs = History(), StoreMirror(root / "store"), CrashFS(str(root / "data"))
     crashes: list[tuple[str, Path, History]] = []
+    steps: set[str] = set()
 
     def on_step(step: str, keys: Sequence[str]) -> None:
         mirror.on_step(step, keys)
-        if rng.randrange(stride) == 0:
+        steps.add(step)
+        if rng.randrange(sized(12, full=1)) == 0:
             image = tmp_path / str(len(crashes))
             crashes.append((step, image, copy.copy(history)))
             fs.write_crash_image(str(image / "data"), rng.getrandbits(32))
@@ -485,7 +487,7 @@ async def test_power_failure_at_each_step(tmp_path: Path, monkeypatch, rng, stri
         patches.setattr(Executors, "run_io", run_io_inline)
         watch_steps(patches.setattr, on_step)
         await run_broker(root, lambda session: run_scenario(session, history))
-    assert stride > 1 or {step for step, _, _ in crashes} == set(STEPS)
+    assert steps == set(STEPS)
     for step, image, crashed in crashes:
         print(f"power failure {step}: {crashed}")
         check_uploads_were_flushed(image)

@@ -24,6 +24,7 @@ from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, sto
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append_marker, read_all
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import SEED, sampled
 
 CONFIG = LogConfig(
     segment_bytes=700,
@@ -145,15 +146,14 @@ def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
     final = read_all(log)
     assert latest_values(log) == expected
     log.close_without_flush()
-    first_seed = int(os.environ.get("SEED", "1"))
-    for crash_at in range(before, calls):
+    for crash_at in sampled(range(before, calls), one_in=3):
         attempt = tmp_path / "attempt"
         start.write_crash_image(str(attempt), 1)
         fs = CrashFS(str(attempt), crash_at=crash_at)
         log = open_log(fs, str(attempt), clean=True)
         with pytest.raises(SimulatedCrash):
             clean(log, fs, FixedClock())
-        for seed in range(first_seed, first_seed + SEEDS_PER_CALL):
+        for seed in range(SEED, SEED + SEEDS_PER_CALL):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
             check(after, expected, final, f"crash_at={crash_at} SEED={seed}")

@@ -1,4 +1,4 @@
-"""The compiled modules propagate exceptions when warnings are errors."""
+"""The compiled modules propagate exceptions when warnings are errors. Python 3.12 adds the warning."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ import pytest
 
 from odradek import _compiled
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info < (3, 12) or not _compiled.is_compiled(), reason="needs the compiled modules and Python 3.12"
-)
+pytestmark = pytest.mark.skipif(not _compiled.is_compiled(), reason="needs the compiled modules")
 
 PROGRAM = """
 import asyncio

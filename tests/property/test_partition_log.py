@@ -18,14 +18,15 @@ from hypothesis import strategies as st
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.indexes import OffsetIndex
 from tests.support.sim.log_runner import simulate_log, simulate_moving_log, simulate_scheduled_log, simulate_tiered_log
+from tests.support.sweeps import sized
 
 STEPS = 120
 
 
 def seeds(count: int) -> Sequence[int]:
-    """Return the seeds to run."""
+    """Return `count` seeds at full size, and otherwise a fifth of them."""
     first = int(os.environ.get("SEED", "0"))
-    return range(first, first + count)
+    return range(first, first + sized(count // 5, full=count))
 
 
 @pytest.fixture(autouse=True)

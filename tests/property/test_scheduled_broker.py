@@ -10,10 +10,11 @@ import os
 import pytest
 
 from tests.support.sim.scheduled_broker import simulate_broker
+from tests.support.sweeps import sized
 
 EVENTS = 150
 FIRST_SEED = int(os.environ.get("SEED", "0"))
-SEEDS = range(FIRST_SEED, FIRST_SEED + 16)
+SEEDS = range(FIRST_SEED, FIRST_SEED + sized(4, full=16))
 
 
 @pytest.fixture(autouse=True)

@@ -1,11 +1,7 @@
-"""A share group keeps its guarantees while consumers and brokers are killed, and the checker finds violations.
-
-For a longer run, set SHARE_KILLS to the number of kills.
-"""
+"""A share group keeps its guarantees while consumers and brokers are killed, and the checker finds violations."""
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
 from collections.abc import Callable
@@ -19,8 +15,9 @@ from tests.support.cluster import ClusterFactory
 from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, Violation, find_violations
 from tests.support.history.share_workload import PROPERTIES, TOPIC, ShareWorkload
 from tests.support.share_state import STATE_TOPIC
+from tests.support.sweeps import sized
 
-KILL_COUNT = int(os.environ.get("SHARE_KILLS", "10"))
+KILL_COUNT = sized(5, full=10)
 RULES = Rules(delivery_limit=3, lock_duration_s=30, outages=[(100, 110)])
 HELD = Delivery("a", 0, 1, requested_s=0, received_s=1)
 ACCEPTED = replace(HELD, ack_type=ACCEPT, given_up_s=5, confirmed_s=6)

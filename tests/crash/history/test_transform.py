@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import random
 from pathlib import Path
 
@@ -11,8 +10,9 @@ import pytest
 
 from tests.support.broker import BrokerFactory
 from tests.support.history.transform_driver import BREAKPOINT_PHASES, TransformDriver, TransformScenario
+from tests.support.sweeps import sized
 
-ROUNDS = int(os.environ.get("ODRADEK_TEST_TRANSFORM_ROUNDS", "3"))
+ROUNDS = sized(2, full=3)
 
 PROPERTIES = {
     "group.min.session.timeout.ms": "500",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import sys
 from dataclasses import replace
@@ -14,8 +13,9 @@ from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
 from tests.support.history.workload import SHORT_GROUP_TIMEOUTS, ActorSpec, BrokerWorkload
 from tests.support.injected_disk import InjectedDisk
 from tests.support.log_dirs import KAFKA_STORAGE_ERROR
+from tests.support.sweeps import sized
 
-FAULT_COUNT = int(os.environ.get("ODRADEK_TEST_FAULTS", "6"))
+FAULT_COUNT = sized(3, full=6)
 TOPICS = {"a": 2, "b": 1, "c": 3}
 
 PRODUCERS = (
