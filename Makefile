@@ -22,7 +22,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 PYTEST := $(BIN)/python -m pytest
 T ?= tests
 # Tests spend much of their time waiting for brokers and timers, so use more workers than cores.
-WORKERS ?= 3
+WORKERS ?= 5
 PARALLEL := -n $(WORKERS)
 # Markers of the tests that `make test` omits.
 EXTENDED := slow or jvm or browser or image or external
@@ -39,7 +39,7 @@ ifdef PURE
 export ODRADEK_PURE := 1
 endif
 
-.PHONY: help run setup dev compile fmt lint test test-one test-extended test-pure test-all soak coverage jvm bench \
+.PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
 	fuzz soak-resources soak-cluster bench-isolation bench-tools bench-kafka bench-security bench-tiered bench-cluster \
 	bench-share bench-console run-cluster test-cluster seaweedfs docs image clean
 
@@ -56,13 +56,12 @@ help:
 	@echo "make test-extended     run the slow tests and those that need Java, Chromium, root or other tools"
 	@echo "make test-cluster      run all stock-client conformance tests against three brokers"
 	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
-	@echo "make test-pure         run the unit and property tests without the compiled modules"
-	@echo "make test-all          run test, test-pure and test-extended"
+	@echo "make test-all          run test and test-extended with every sweep at its full size"
 	@echo "make soak [ROUNDS=n]   run the randomised tests with new random seeds"
 	@echo "make soak-resources    check memory and descriptors for leaks under churn (30 minutes; see ARGS=--help)"
 	@echo "make soak-cluster      check a cluster for anomalies and growth under 500 faults (see ARGS=--help)"
 	@echo "make fuzz [ARGS=...]   fuzz the decoders and a live broker (about 2 minutes; see ARGS=--help)"
-	@echo "make coverage [T=...]  measure the coverage of make test and write build/coverage/index.html"
+	@echo "make coverage [T=...]  measure the branch coverage of make test and write build/coverage/index.html"
 	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
 	@echo "make bench-isolation   measure how hostile loads affect another client and memory (see ARGS=--help)"
 	@echo "make bench-kafka       benchmark against Apache Kafka (about an hour; see ARGS=--help)"
@@ -76,6 +75,7 @@ help:
 	@echo "make image             build the container image"
 	@echo "make clean             remove $(VENV) and all build output, but keep ./data and ./data-cluster"
 	@echo "Add PURE=1 to any target to use pure Python instead of the compiled modules."
+	@echo "Add FULL=1 to any test target to run sweeps at their full size instead of a fixed sample."
 
 # --- set-up ---------------------------------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ lint: dev
 	$(BIN)/lint-imports
 
 test: setup dev
-	ODRADEK_PURE=1 $(PYTEST) -q -m pure $$(grep -rl --include="test_*.py" mark.pure tests)
+	ODRADEK_PURE=1 $(PYTEST) -m pure $$(grep -rl --include="test_*.py" mark.pure tests)
 	$(PYTEST) $(PARALLEL) -m "not (pure or $(EXTENDED))" tests
 
 test-cluster: setup dev jvm
@@ -159,20 +159,18 @@ test-extended: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) $(CLUSTER_SAMPLE)
 	$(PYTEST) $(PARALLEL) -m "$(EXTENDED)" tests
 
-test-all: test test-pure test-extended
+test-all:
+	$(MAKE) FULL=1 test test-extended
 
 # Set ODRADEK_PURE=0 to use the compiled modules if they are up to date.
 test-one: dev
 	ODRADEK_PURE=$${ODRADEK_PURE-1} $(PYTEST) $(T)
 
-test-pure: dev
-	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) tests/unit tests/property tests/crash/test_swap_crashes.py
-
 soak: setup dev
 	@for round in $$(seq $(ROUNDS)); do \
 		seed=$$($(BIN)/python -c 'import random; print(random.getrandbits(31))'); \
-		echo "round $$round of $(ROUNDS): SEED=$$seed"; \
-		SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
+		echo "round $$round of $(ROUNDS): FULL=1 SEED=$$seed"; \
+		FULL=1 SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 	done
 
 soak-resources: setup dev
