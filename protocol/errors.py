@@ -1,4 +1,4 @@
-"""Kafka error codes and the exception for malformed protocol data.
+"""Kafka error codes, the base class of the exceptions that have one, and the exceptions for malformed protocol data.
 
 Each ErrorCode member is declared as `NAME = code, retriable, text`. An error is retriable if its exception in the Java
 client extends RetriableException. Mirrors org.apache.kafka.common.protocol.Errors.
@@ -29,6 +29,16 @@ class ErrorCode(IntEnum):
         member.retriable = retriable
         member.text = text
         return member
+
+    @staticmethod
+    def for_code(code: int) -> "ErrorCode":
+        """Return the member for the code in a response, or UNKNOWN_SERVER_ERROR if only a later release defines it."""
+        return ERRORS_BY_CODE.get(code, ErrorCode.UNKNOWN_SERVER_ERROR)
+
+    @staticmethod
+    def for_exception(failure: BaseException) -> "ErrorCode":
+        """Return the code of a KafkaError, or UNKNOWN_SERVER_ERROR for any other exception."""
+        return failure.error_code if isinstance(failure, KafkaError) else ErrorCode.UNKNOWN_SERVER_ERROR
 
     UNKNOWN_SERVER_ERROR = -1, False, "The broker encountered an unexpected error."
     NONE = 0, False, "No error."
@@ -165,3 +175,26 @@ class ErrorCode(IntEnum):
     STREAMS_INVALID_TOPOLOGY_EPOCH = 131, False, "The topology epoch is not valid."
     STREAMS_TOPOLOGY_FENCED = 132, False, "The topology epoch is out of date."
     SHARE_SESSION_LIMIT_REACHED = 133, True, "The maximum number of share sessions has been reached."
+
+
+ERRORS_BY_CODE = {int(error): error for error in ErrorCode}
+
+
+class KafkaError(Exception):
+    """Base class of the exceptions that a client receives as an error code. Mirrors Kafka's ApiException.
+
+    A subclass declares its code, or inherits that of its base class:
+
+        class NotCoordinator(CoordinatorError, code=ErrorCode.NOT_COORDINATOR): ...
+
+    Attributes:
+        error_code: The code of the class, unless the instance sets its own.
+    """
+
+    error_code = ErrorCode.UNKNOWN_SERVER_ERROR
+
+    def __init_subclass__(cls, code: ErrorCode | None = None) -> None:
+        """Store the `code` of the class statement."""
+        super().__init_subclass__()
+        if code is not None:
+            cls.error_code = code

@@ -1,10 +1,11 @@
-"""Storage exceptions. The broker maps each class to a Kafka error code."""
+"""Storage exceptions, with the error codes that clients receive for them."""
 
 import errno
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from odradek import _platform
+from odradek.protocol.errors import ErrorCode, KafkaError
 
 DISK_FAILURE_ERRNOS = frozenset((errno.EIO, errno.EROFS, _platform.EUCLEAN))
 """Errnos that indicate a failed disk. Lack of space, memory or descriptors is excluded: it may be transient."""
@@ -13,19 +14,19 @@ DESCRIPTOR_ERRNOS = frozenset((errno.EMFILE, errno.ENFILE))
 SPACE_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
-class DiskFull(OSError):
+class DiskFull(OSError, KafkaError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """An operation other than an fsync found no space, and may be retried."""
 
 
-class DiskBusy(OSError):
+class DiskBusy(OSError, KafkaError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The event loop gave up waiting for a read, which may be retried."""
 
 
-class SyncFailed(OSError):
+class SyncFailed(OSError, KafkaError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """An fsync found no space. It must not be retried, because the kernel may have dropped the dirty pages."""
 
 
-class StorageError(Exception):
+class StorageError(KafkaError):
     """Base class of all storage exceptions."""
 
 
@@ -36,7 +37,7 @@ class RecordError(NamedTuple):
     message: str
 
 
-class OffsetOutOfRange(StorageError):
+class OffsetOutOfRange(StorageError, code=ErrorCode.OFFSET_OUT_OF_RANGE):
     """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset].
 
     Args:
@@ -52,7 +53,7 @@ class OffsetOutOfRange(StorageError):
         self.log_end_offset = log_end_offset
 
 
-class StorageFailure(StorageError):
+class StorageFailure(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A file operation failed. Unless the failure is transient, its log directory can no longer be trusted.
 
     Args:
@@ -81,7 +82,7 @@ class StorageFailure(StorageError):
         return cause if isinstance(cause, OSError) else None
 
 
-class DirLocked(StorageError):
+class DirLocked(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """Another process holds the lock of a log directory.
 
     Args:
@@ -93,7 +94,7 @@ class DirLocked(StorageError):
         self.path = path
 
 
-class CorruptCheckpoint(StorageError):
+class CorruptCheckpoint(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A checkpoint file has an unknown version, a wrong entry count or a malformed line.
 
     Args:
@@ -107,7 +108,7 @@ class CorruptCheckpoint(StorageError):
         self.reason = reason
 
 
-class CorruptIndex(StorageError):
+class CorruptIndex(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """An index file is malformed or inconsistent with its segment and must be rebuilt.
 
     Args:
@@ -121,7 +122,7 @@ class CorruptIndex(StorageError):
         self.reason = reason
 
 
-class IndexTooSmall(StorageError):
+class IndexTooSmall(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """No segment can be created because segment.index.bytes is smaller than one index entry.
 
     The log can still be read.
@@ -137,11 +138,11 @@ class IndexTooSmall(StorageError):
         self.needed_bytes = needed_bytes
 
 
-class CorruptSnapshot(StorageError):
+class CorruptSnapshot(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A producer snapshot has an unknown version, a wrong CRC or a wrong length."""
 
 
-class InconsistentTopicId(StorageError):
+class InconsistentTopicId(StorageError, code=ErrorCode.INCONSISTENT_TOPIC_ID):
     """A partition directory belongs to a topic with a different topic ID.
 
     Args:
@@ -161,12 +162,12 @@ class AppendRejected(StorageError):
     """Base class of errors caused by the content of an appended batch."""
 
 
-class TooManyProducers(AppendRejected):
-    """A new producer would exceed the producer id limit (POLICY_VIOLATION)."""
+class TooManyProducers(AppendRejected, code=ErrorCode.POLICY_VIOLATION):
+    """A new producer would exceed the producer id limit."""
 
 
-class CorruptRecord(AppendRejected):
-    """The CRC, size field or compressed payload is invalid (CORRUPT_MESSAGE)."""
+class CorruptRecord(AppendRejected, code=ErrorCode.CORRUPT_MESSAGE):
+    """The CRC, size field or compressed payload is invalid."""
 
 
 class NoSpaceForRecovery(CorruptRecord):
@@ -186,8 +187,8 @@ class ChecksumMismatch(CorruptRecord):
     """The computed CRC of a batch differs from the CRC in its header."""
 
 
-class RecordTooLarge(AppendRejected):
-    """A batch is larger than max.message.bytes (MESSAGE_TOO_LARGE).
+class RecordTooLarge(AppendRejected, code=ErrorCode.MESSAGE_TOO_LARGE):
+    """A batch is larger than max.message.bytes.
 
     Args:
         size_bytes: Size of the batch.
@@ -202,8 +203,8 @@ class RecordTooLarge(AppendRejected):
         self.limit_bytes = limit_bytes
 
 
-class RecordListTooLarge(AppendRejected):
-    """A batch does not fit into one segment (RECORD_LIST_TOO_LARGE).
+class RecordListTooLarge(AppendRejected, code=ErrorCode.RECORD_LIST_TOO_LARGE):
+    """A batch does not fit into one segment.
 
     Args:
         size_bytes: Size of the batch.
@@ -219,8 +220,8 @@ class RecordListTooLarge(AppendRejected):
         self.limit_bytes = limit_bytes
 
 
-class UnsupportedCompression(AppendRejected):
-    """The codec is not allowed at this request version (UNSUPPORTED_COMPRESSION_TYPE)."""
+class UnsupportedCompression(AppendRejected, code=ErrorCode.UNSUPPORTED_COMPRESSION_TYPE):
+    """The codec is not allowed at this request version."""
 
 
 class RecordValidationError(AppendRejected):
@@ -237,8 +238,8 @@ class RecordValidationError(AppendRejected):
         self.record_errors: list[RecordError] = list(record_errors)
 
 
-class InvalidRecord(RecordValidationError):
-    """The batch header or record structure is invalid (INVALID_RECORD)."""
+class InvalidRecord(RecordValidationError, code=ErrorCode.INVALID_RECORD):
+    """The batch header or record structure is invalid."""
 
 
 class InvalidMagic(InvalidRecord):
@@ -253,42 +254,39 @@ class MissingKeys(InvalidRecord):
     """Records without a key were produced to a compacted topic."""
 
 
-class InvalidTimestamp(RecordValidationError):
-    """A timestamp is out of range, or the producer set the timestamp type (INVALID_TIMESTAMP)."""
+class InvalidTimestamp(RecordValidationError, code=ErrorCode.INVALID_TIMESTAMP):
+    """A timestamp is out of range, or the producer set the timestamp type."""
 
 
 class ProducerStateError(AppendRejected):
     """Base class of errors from producer state validation."""
 
 
-class OutOfOrderSequence(ProducerStateError):
-    """A batch's first sequence does not follow the producer's last sequence (OUT_OF_ORDER_SEQUENCE_NUMBER)."""
+class OutOfOrderSequence(ProducerStateError, code=ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER):
+    """A batch's first sequence does not follow the producer's last sequence."""
 
 
-class InvalidProducerEpoch(ProducerStateError):
-    """A batch or marker carries an epoch older than the producer's (INVALID_PRODUCER_EPOCH)."""
+class InvalidProducerEpoch(ProducerStateError, code=ErrorCode.INVALID_PRODUCER_EPOCH):
+    """A batch or marker carries an epoch older than the producer's."""
 
 
-class InvalidTxnState(ProducerStateError):
-    """A transactional batch is unverified, or a non-transactional batch arrived during a transaction.
-
-    Maps to INVALID_TXN_STATE.
-    """
+class InvalidTxnState(ProducerStateError, code=ErrorCode.INVALID_TXN_STATE):
+    """A transactional batch is unverified, or a non-transactional batch arrived during a transaction."""
 
 
-class TransactionCoordinatorFenced(ProducerStateError):
-    """A transaction marker has a stale coordinator epoch (TRANSACTION_COORDINATOR_FENCED)."""
+class TransactionCoordinatorFenced(ProducerStateError, code=ErrorCode.TRANSACTION_COORDINATOR_FENCED):
+    """A transaction marker has a stale coordinator epoch."""
 
 
-class CheckPending(StorageError):
+class CheckPending(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The result depends on a segment that is being checked. The partition's waiters are woken afterwards."""
 
 
-class LogClosed(StorageError):
+class LogClosed(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The log was closed or deleted; nothing can be read from or written to it."""
 
 
-class UncleanableLog(StorageError):
+class UncleanableLog(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A log cannot be compacted and retrying will not help. Its data is left unchanged.
 
     Args:
@@ -300,7 +298,7 @@ class UncleanableLog(StorageError):
         self.reason = reason
 
 
-class RemoteStorageError(StorageError):
+class RemoteStorageError(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The remote tier is unavailable or damaged. It never takes a log directory offline."""
 
 
@@ -320,5 +318,5 @@ class ForeignCatalog(RemoteStorageError):
     """`__remote_log_metadata` has records that Odradek did not write, such as those of Kafka with a storage plugin."""
 
 
-class OffsetInRemoteTier(StorageError):
+class OffsetInRemoteTier(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A read's offset is in [log_start_offset, local_log_start_offset), so only the remote tier can serve it."""

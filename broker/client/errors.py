@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from odradek.protocol.errors import ErrorCode
+from odradek.protocol.errors import ERRORS_BY_CODE
 
 Result = TypeVar("Result")
-
-_ERRORS_BY_CODE: dict[int, ErrorCode] = {int(error): error for error in ErrorCode}
 
 
 class ClientError(Exception):
@@ -62,7 +60,7 @@ def format_error_code(code: int) -> str:
     Returns:
         "message (NAME)", or a generic message for an unknown code.
     """
-    error = _ERRORS_BY_CODE.get(code)
+    error = ERRORS_BY_CODE.get(code)
     if error is None:
         return f"The broker returned unknown error code {code}."
     return f"{error.text} ({error.name})"
@@ -77,7 +75,7 @@ def is_retriable(code: int) -> bool:
     Returns:
         True if a retry may succeed. False for an unknown code.
     """
-    error = _ERRORS_BY_CODE.get(code)
+    error = ERRORS_BY_CODE.get(code)
     return error is not None and error.retriable
 
 

@@ -1,46 +1,39 @@
-"""Exceptions that the coordinators raise to fail a request.
-
-Most classes correspond to one Kafka error code; ApiError and its subclasses carry their code as an attribute.
-`odradek.broker.api.errors` maps the exceptions to error codes.
-
-Coordinators receive that mapping as their `to_error_code` argument. They need it when only part of a request fails: for
-example, DeleteGroups returns one error code per group instead of raising.
-"""
+"""Exceptions that the coordinators raise to fail a request."""
 
 from __future__ import annotations
 
-from odradek.protocol.errors import ErrorCode
+from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.storage.limits import ResourceLimit
 
 
-class CoordinatorError(Exception):
+class CoordinatorError(KafkaError):
     """Base class for coordinator errors that are returned to the client.
 
     Except for WriteFailed, these errors normally mean that the request was rejected before any record was written.
     """
 
 
-class CoordinatorLoadInProgress(CoordinatorError):
+class CoordinatorLoadInProgress(CoordinatorError, code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS):
     """The coordinator is still loading the internal topic partition that the request needs."""
 
 
-class CoordinatorNotAvailable(CoordinatorError):
+class CoordinatorNotAvailable(CoordinatorError, code=ErrorCode.COORDINATOR_NOT_AVAILABLE):
     """The coordinator is shutting down, or its internal topic is being created."""
 
 
-class NotCoordinator(CoordinatorError):
+class NotCoordinator(CoordinatorError, code=ErrorCode.NOT_COORDINATOR):
     """This broker is not the coordinator for the group or transactional id."""
 
 
-class InvalidGroupId(CoordinatorError):
+class InvalidGroupId(CoordinatorError, code=ErrorCode.INVALID_GROUP_ID):
     """The group id is empty."""
 
 
-class InvalidSessionTimeout(CoordinatorError):
+class InvalidSessionTimeout(CoordinatorError, code=ErrorCode.INVALID_SESSION_TIMEOUT):
     """The session timeout is outside the range that the broker allows."""
 
 
-class GroupIdNotFound(CoordinatorError):
+class GroupIdNotFound(CoordinatorError, code=ErrorCode.GROUP_ID_NOT_FOUND):
     """The group does not exist, or is not of the type that the request requires.
 
     Args:
@@ -53,23 +46,23 @@ class GroupIdNotFound(CoordinatorError):
         self.group_id = group_id
 
 
-class NonEmptyGroup(CoordinatorError):
+class NonEmptyGroup(CoordinatorError, code=ErrorCode.NON_EMPTY_GROUP):
     """The group still has members."""
 
 
-class UnknownMemberId(CoordinatorError):
+class UnknownMemberId(CoordinatorError, code=ErrorCode.UNKNOWN_MEMBER_ID):
     """The member id is unknown to the group, or is required and missing."""
 
 
-class FencedInstanceId(CoordinatorError):
+class FencedInstanceId(CoordinatorError, code=ErrorCode.FENCED_INSTANCE_ID):
     """Another member has registered with this group instance id."""
 
 
-class IllegalGeneration(CoordinatorError):
+class IllegalGeneration(CoordinatorError, code=ErrorCode.ILLEGAL_GENERATION):
     """The generation id in the request is not the current one."""
 
 
-class RebalanceInProgress(CoordinatorError):
+class RebalanceInProgress(CoordinatorError, code=ErrorCode.REBALANCE_IN_PROGRESS):
     """The group is rebalancing."""
 
 
@@ -93,39 +86,39 @@ class TransactionVerificationFailed(ApiError):
         super().__init__(error_code, "transaction verification failed")
 
 
-class InvalidRequest(CoordinatorError):
+class InvalidRequest(CoordinatorError, code=ErrorCode.INVALID_REQUEST):
     """A request field has an invalid value."""
 
 
-class UnsupportedVersion(CoordinatorError):
+class UnsupportedVersion(CoordinatorError, code=ErrorCode.UNSUPPORTED_VERSION):
     """The member must use a newer request version."""
 
 
-class UnsupportedAssignor(CoordinatorError):
+class UnsupportedAssignor(CoordinatorError, code=ErrorCode.UNSUPPORTED_ASSIGNOR):
     """The requested server-side assignor is not available."""
 
 
-class InvalidRegularExpression(CoordinatorError):
+class InvalidRegularExpression(CoordinatorError, code=ErrorCode.INVALID_REGULAR_EXPRESSION):
     """A client-supplied regular expression does not compile."""
 
 
-class GroupMaxSizeReached(CoordinatorError):
+class GroupMaxSizeReached(CoordinatorError, code=ErrorCode.GROUP_MAX_SIZE_REACHED):
     """The group has reached its maximum size."""
 
 
-class FencedMemberEpoch(CoordinatorError):
+class FencedMemberEpoch(CoordinatorError, code=ErrorCode.FENCED_MEMBER_EPOCH):
     """The member epoch is fenced. The member must abandon its partitions and rejoin."""
 
 
-class StaleMemberEpoch(CoordinatorError):
+class StaleMemberEpoch(CoordinatorError, code=ErrorCode.STALE_MEMBER_EPOCH):
     """The member epoch is stale. The member can retry after a heartbeat updates it."""
 
 
-class UnreleasedInstanceId(CoordinatorError):
+class UnreleasedInstanceId(CoordinatorError, code=ErrorCode.UNRELEASED_INSTANCE_ID):
     """A static instance id is still held by another member."""
 
 
-class InconsistentGroupProtocol(CoordinatorError):
+class InconsistentGroupProtocol(CoordinatorError, code=ErrorCode.INCONSISTENT_GROUP_PROTOCOL):
     """The member's protocols are incompatible with the group's."""
 
 

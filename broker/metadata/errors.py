@@ -1,14 +1,12 @@
-"""Metadata and controller errors. Their messages are returned to clients and printed by admin tools.
-
-Classes are named after the Kafka error. The API layer maps them to error codes.
-"""
+"""Metadata and controller errors. Their messages are returned to clients and printed by admin tools."""
 
 from __future__ import annotations
 
 from odradek.broker.runtime.errors import AlreadyReportedError
+from odradek.protocol.errors import ErrorCode, KafkaError
 
 
-class MetadataError(Exception):
+class MetadataError(KafkaError):
     """Base class for metadata errors."""
 
     def detached(self) -> MetadataError:
@@ -17,140 +15,140 @@ class MetadataError(Exception):
         return self.with_traceback(None)
 
 
-class InvalidRequest(MetadataError):
-    """The request is malformed or inconsistent (INVALID_REQUEST)."""
+class InvalidRequest(MetadataError, code=ErrorCode.INVALID_REQUEST):
+    """The request is malformed or inconsistent."""
 
 
-class InvalidTopic(MetadataError):
-    """The topic name is illegal or collides with another topic (INVALID_TOPIC_EXCEPTION)."""
+class InvalidTopic(MetadataError, code=ErrorCode.INVALID_TOPIC_EXCEPTION):
+    """The topic name is illegal or collides with another topic."""
 
 
-class TopicAlreadyExists(MetadataError):
-    """The topic already exists (TOPIC_ALREADY_EXISTS)."""
+class TopicAlreadyExists(MetadataError, code=ErrorCode.TOPIC_ALREADY_EXISTS):
+    """The topic already exists."""
 
 
-class UnknownTopicOrPartition(MetadataError):
-    """The topic or partition does not exist (UNKNOWN_TOPIC_OR_PARTITION)."""
+class UnknownTopicOrPartition(MetadataError, code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION):
+    """The topic or partition does not exist."""
 
 
-class TopicIdNotFound(MetadataError):
-    """No topic has this id (UNKNOWN_TOPIC_ID)."""
+class TopicIdNotFound(MetadataError, code=ErrorCode.UNKNOWN_TOPIC_ID):
+    """No topic has this id."""
 
 
-class InvalidPartitions(MetadataError):
-    """The partition count is invalid (INVALID_PARTITIONS)."""
+class InvalidPartitions(MetadataError, code=ErrorCode.INVALID_PARTITIONS):
+    """The partition count is invalid."""
 
 
-class InvalidReplicationFactor(MetadataError):
-    """The replication factor is invalid or cannot be satisfied (INVALID_REPLICATION_FACTOR)."""
+class InvalidReplicationFactor(MetadataError, code=ErrorCode.INVALID_REPLICATION_FACTOR):
+    """The replication factor is invalid or cannot be satisfied."""
 
 
-class InvalidReplicaAssignment(MetadataError):
-    """The manual replica assignment is invalid (INVALID_REPLICA_ASSIGNMENT)."""
+class InvalidReplicaAssignment(MetadataError, code=ErrorCode.INVALID_REPLICA_ASSIGNMENT):
+    """The manual replica assignment is invalid."""
 
 
-class NoReassignmentInProgress(MetadataError):
-    """There is no reassignment to cancel (NO_REASSIGNMENT_IN_PROGRESS)."""
+class NoReassignmentInProgress(MetadataError, code=ErrorCode.NO_REASSIGNMENT_IN_PROGRESS):
+    """There is no reassignment to cancel."""
 
 
-class ElectionNotNeeded(MetadataError):
-    """The partition has the leader that an election would choose (ELECTION_NOT_NEEDED)."""
+class ElectionNotNeeded(MetadataError, code=ErrorCode.ELECTION_NOT_NEEDED):
+    """The partition has the leader that an election would choose."""
 
 
-class PreferredLeaderNotAvailable(MetadataError):
-    """The preferred replica cannot lead (PREFERRED_LEADER_NOT_AVAILABLE)."""
+class PreferredLeaderNotAvailable(MetadataError, code=ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE):
+    """The preferred replica cannot lead."""
 
 
-class EligibleLeadersNotAvailable(MetadataError):
-    """No replica can lead (ELIGIBLE_LEADERS_NOT_AVAILABLE)."""
+class EligibleLeadersNotAvailable(MetadataError, code=ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE):
+    """No replica can lead."""
 
 
-class InvalidUpdateVersion(MetadataError):
-    """The feature is unknown or cannot be set to this level (INVALID_UPDATE_VERSION)."""
+class InvalidUpdateVersion(MetadataError, code=ErrorCode.INVALID_UPDATE_VERSION):
+    """The feature is unknown or cannot be set to this level."""
 
 
-class BrokerIdNotRegistered(MetadataError):
-    """No broker is registered with this id (BROKER_ID_NOT_REGISTERED)."""
+class BrokerIdNotRegistered(MetadataError, code=ErrorCode.BROKER_ID_NOT_REGISTERED):
+    """No broker is registered with this id."""
 
 
-class UnsupportedVersion(MetadataError):
-    """The operation is not supported at the current version (UNSUPPORTED_VERSION)."""
+class UnsupportedVersion(MetadataError, code=ErrorCode.UNSUPPORTED_VERSION):
+    """The operation is not supported at the current version."""
 
 
-class DuplicateResource(MetadataError):
-    """The request lists the same resource twice (DUPLICATE_RESOURCE)."""
+class DuplicateResource(MetadataError, code=ErrorCode.DUPLICATE_RESOURCE):
+    """The request lists the same resource twice."""
 
 
-class ResourceNotFound(MetadataError):
-    """The resource does not exist (RESOURCE_NOT_FOUND)."""
+class ResourceNotFound(MetadataError, code=ErrorCode.RESOURCE_NOT_FOUND):
+    """The resource does not exist."""
 
 
-class UnacceptableCredential(MetadataError):
-    """The credential does not meet the requirements (UNACCEPTABLE_CREDENTIAL)."""
+class UnacceptableCredential(MetadataError, code=ErrorCode.UNACCEPTABLE_CREDENTIAL):
+    """The credential does not meet the requirements."""
 
 
-class UnsupportedMechanism(MetadataError):
-    """The SASL mechanism is unknown (UNSUPPORTED_SASL_MECHANISM)."""
+class UnsupportedMechanism(MetadataError, code=ErrorCode.UNSUPPORTED_SASL_MECHANISM):
+    """The SASL mechanism is unknown."""
 
 
-class SecurityDisabled(MetadataError):
-    """No authorizer is configured (SECURITY_DISABLED)."""
+class SecurityDisabled(MetadataError, code=ErrorCode.SECURITY_DISABLED):
+    """No authorizer is configured."""
 
 
-class TopicAuthorizationFailed(MetadataError):
-    """The client lacks a permission on the topic (TOPIC_AUTHORIZATION_FAILED)."""
+class TopicAuthorizationFailed(MetadataError, code=ErrorCode.TOPIC_AUTHORIZATION_FAILED):
+    """The client lacks a permission on the topic."""
 
     def __init__(self, message: str = "Topic authorization failed.") -> None:
         super().__init__(message)
 
 
-class GroupAuthorizationFailed(MetadataError):
-    """The client lacks a permission on the group (GROUP_AUTHORIZATION_FAILED)."""
+class GroupAuthorizationFailed(MetadataError, code=ErrorCode.GROUP_AUTHORIZATION_FAILED):
+    """The client lacks a permission on the group."""
 
     def __init__(self, message: str = "Group authorization failed.") -> None:
         super().__init__(message)
 
 
-class ClusterAuthorizationFailed(MetadataError):
-    """The client lacks a permission on the cluster (CLUSTER_AUTHORIZATION_FAILED)."""
+class ClusterAuthorizationFailed(MetadataError, code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED):
+    """The client lacks a permission on the cluster."""
 
     def __init__(self, message: str = "Cluster authorization failed.") -> None:
         super().__init__(message)
 
 
-class InvalidConfiguration(MetadataError):
-    """The config key, value or operation is invalid (INVALID_CONFIG)."""
+class InvalidConfiguration(MetadataError, code=ErrorCode.INVALID_CONFIG):
+    """The config key, value or operation is invalid."""
 
 
-class PolicyViolation(MetadataError):
-    """The request exceeds a per-request limit (POLICY_VIOLATION)."""
+class PolicyViolation(MetadataError, code=ErrorCode.POLICY_VIOLATION):
+    """The request exceeds a per-request limit."""
 
 
-class ThrottlingQuotaExceeded(MetadataError):
-    """The controller mutation quota is exceeded (THROTTLING_QUOTA_EXCEEDED). Has no message."""
+class ThrottlingQuotaExceeded(MetadataError, code=ErrorCode.THROTTLING_QUOTA_EXCEEDED):
+    """The controller mutation quota is exceeded. Has no message."""
 
 
-class TopicDeletionDisabled(MetadataError):
-    """`delete.topic.enable` is false (TOPIC_DELETION_DISABLED)."""
+class TopicDeletionDisabled(MetadataError, code=ErrorCode.TOPIC_DELETION_DISABLED):
+    """`delete.topic.enable` is false."""
 
 
-class UnsupportedMetadataVersion(MetadataError):
+class UnsupportedMetadataVersion(MetadataError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The metadata log needs a newer broker than this one."""
 
 
-class UnsupportedVoterSet(MetadataError):
+class UnsupportedVoterSet(MetadataError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """This node is not the only voter of the quorum that wrote the metadata log."""
 
 
-class UnsupportedCluster(MetadataError):
+class UnsupportedCluster(MetadataError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The log directories belong to a Kafka cluster that depends on a feature that this broker lacks."""
 
 
-class CorruptMetadata(MetadataError):
+class CorruptMetadata(MetadataError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The metadata log or a snapshot cannot be replayed."""
 
 
-class ControllerClosed(MetadataError, AlreadyReportedError):
+class ControllerClosed(MetadataError, AlreadyReportedError, code=ErrorCode.NOT_CONTROLLER):
     """The controller stopped, or its log failed, before the operation was committed."""
 
 
@@ -158,5 +156,5 @@ class ControllerUnavailable(ControllerClosed):
     """The operation was not committed, because the shared metadata log is unreachable or busy. It may be retried."""
 
 
-class CommitTimeout(ControllerUnavailable):
-    """The operation was sent to the shared metadata log, and may still take effect (REQUEST_TIMED_OUT)."""
+class CommitTimeout(ControllerUnavailable, code=ErrorCode.REQUEST_TIMED_OUT):
+    """The operation was sent to the shared metadata log, and may still take effect."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, LogClosed, RemoteStorageError, StorageFailure
 
 
@@ -15,8 +16,11 @@ class OperationalError(Exception):
     """Base class for errors of the configuration or of another service, which abort startup with their message."""
 
 
-class BrokerStopping(AlreadyReportedError):
-    """The work was abandoned because the broker is shutting down or restarting. Not logged as a failure."""
+class BrokerStopping(KafkaError, AlreadyReportedError, code=ErrorCode.REQUEST_TIMED_OUT):
+    """The work was abandoned because the broker is shutting down or restarting. Not logged as a failure.
+
+    Its error code means that the outcome is unknown and that the client may retry.
+    """
 
 
 def is_descriptor_shortage(failure: BaseException) -> bool:

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.api.fetch.end_offsets import list_end_offsets
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator, random_member_uuid
 from odradek.broker.coordinator.runtime.base import Coordinator
@@ -72,7 +71,6 @@ class CoordinatorComponents:
         self._marker_sender = TransactionMarkerSender(
             self._route_markers(runtime, peers),
             lambda tp: controller.image.partition(tp) is not None,
-            lookup_error_code,
             runtime.scheduler,
         )
         self.transactions = TransactionCoordinator(
@@ -86,7 +84,6 @@ class CoordinatorComponents:
             markers=self._marker_sender,
             now_ms=runtime.clock.now_ms,
             transaction_version=lambda: transaction_version(controller.image),
-            to_error_code=lookup_error_code,
             run_in_executor=run_in_executor,
             limits=runtime.limits,
             is_clustered=peers is not None,
@@ -107,7 +104,6 @@ class CoordinatorComponents:
             config=build_share_coordinator_config(runtime.static_resolver),
             internal_topics=internal_topics,
             now_ms=runtime.clock.now_ms,
-            to_error_code=lookup_error_code,
             image=runtime.image,
             limit=runtime.limits.offsets,
             find_partition=partitions.find if peers is None else None,
@@ -128,7 +124,6 @@ class CoordinatorComponents:
             verifier=self.verifier,
             now_ms=runtime.clock.now_ms,
             new_uuid=partial(random_member_uuid, runtime.rng),
-            to_error_code=lookup_error_code,
             image=runtime.image,
             consumer_config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_consumer_group_config),
             share_config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_share_group_config),

@@ -12,7 +12,6 @@ See KIP-518, KIP-848, KIP-1043 and Kafka's KafkaApis, GroupMetadataManager.descr
 
 from __future__ import annotations
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
@@ -78,7 +77,7 @@ class GroupAdminApi:
                 and (may_list_all or context.is_authorized(GROUP_DESCRIBE, group.group_id, audit=False))
             ]
         except CoordinatorError as exc:
-            return ListGroupsResponse(error_code=lookup_error_code(exc))
+            return ListGroupsResponse(error_code=exc.error_code)
         return ListGroupsResponse(groups=listed_groups)
 
     async def describe_groups(self, request: DescribeGroupsRequest, context: RequestContext) -> DescribeGroupsResponse:
@@ -102,13 +101,13 @@ class GroupAdminApi:
         except GroupIdNotFound as not_found:
             is_error = version >= FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND
             return DescribedGroup(
-                error_code=lookup_error_code(not_found) if is_error else ErrorCode.NONE,
+                error_code=not_found.error_code if is_error else ErrorCode.NONE,
                 error_message=str(not_found) if is_error else None,
                 group_id=group_id,
                 group_state=ClassicGroupState.DEAD.value,
             )
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return DescribedGroup(error_code=code, error_message=str(exc) or code.text, group_id=group_id)
         return _describe_classic_group(group)
 

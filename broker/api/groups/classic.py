@@ -14,7 +14,6 @@ See KIP-345, KIP-394, KIP-559, KIP-800, KIP-814 and Kafka's KafkaApis and GroupC
 
 from __future__ import annotations
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.classic.requests import (
     JoinRequest,
@@ -76,7 +75,7 @@ class ClassicGroupApi:
         try:
             result = await self._coordinator.join(_to_join_request(request, context))
         except CoordinatorError as exc:
-            result = JoinResult(lookup_error_code(exc), request.member_id)
+            result = JoinResult(exc.error_code, request.member_id)
         return _build_join_response(result, context.api_version)
 
     async def sync_group(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
@@ -101,7 +100,7 @@ class ClassicGroupApi:
         try:
             result = await self._coordinator.sync(sync_request)
         except CoordinatorError as exc:
-            return SyncGroupResponse(error_code=lookup_error_code(exc))
+            return SyncGroupResponse(error_code=exc.error_code)
         return SyncGroupResponse(
             error_code=result.error,
             protocol_type=result.protocol_type,
@@ -118,7 +117,7 @@ class ClassicGroupApi:
                 request.group_id, request.member_id, request.group_instance_id, request.generation_id
             )
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
         return HeartbeatResponse(error_code=code)
 
     async def leave_group(self, request: LeaveGroupRequest, context: RequestContext) -> LeaveGroupResponse:
@@ -136,7 +135,7 @@ class ClassicGroupApi:
         try:
             results = await self._coordinator.leave(request.group_id, leaving_members)
         except CoordinatorError as exc:
-            return LeaveGroupResponse(error_code=lookup_error_code(exc))
+            return LeaveGroupResponse(error_code=exc.error_code)
         if not is_batched:
             return LeaveGroupResponse(error_code=results[0].error)
         return LeaveGroupResponse(

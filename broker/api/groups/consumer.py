@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import (
@@ -121,7 +120,7 @@ class ConsumerGroupApi:
             )
             result = await self._coordinator.consumer_group_heartbeat(heartbeat_request)
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(exc) or code.text)
         assignment = result.assignment
         return ConsumerGroupHeartbeatResponse(
@@ -178,7 +177,7 @@ class ConsumerGroupApi:
             if type(group) is not ConsumerGroup:
                 raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return DescribedGroup(group_id=group_id, error_code=code, error_message=str(exc) or code.text)
         assignor, _ = next(iter(group.assignor_counts.most_common(1)), (self._assignor_names[0], 0))
         return DescribedGroup(

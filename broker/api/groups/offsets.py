@@ -36,7 +36,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.offsets import (
@@ -242,7 +241,7 @@ class GroupOffsetsApi:
             supports_not_found = version >= FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND
             code = ErrorCode.GROUP_ID_NOT_FOUND if supports_not_found else ErrorCode.ILLEGAL_GENERATION
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
         return [code] * len(entries)
 
     # -- fetch ------------------------------------------------------------------------------------------------------
@@ -312,7 +311,7 @@ class GroupOffsetsApi:
                 member_epoch=requester.member_epoch,
             )
         except CoordinatorError as exc:
-            return _GroupFetchResult(lookup_error_code(exc), [])
+            return _GroupFetchResult(exc.error_code, [])
         if any(error is not ErrorCode.NONE for _, error in queries):
             remaining = iter(fetched)
             return _GroupFetchResult(
@@ -521,7 +520,7 @@ class TxnOffsetCommitApi:
         try:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
         if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS:
             code = ErrorCode.COORDINATOR_NOT_AVAILABLE
         return [code] * len(entries)
@@ -568,7 +567,7 @@ class OffsetDeleteApi:
         try:
             codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
         except CoordinatorError as exc:
-            return OffsetDeleteResponse(error_code=lookup_error_code(exc))
+            return OffsetDeleteResponse(error_code=exc.error_code)
         return OffsetDeleteResponse(
             topics=lazy_map(
                 lambda topic: OffsetDeleteResponseTopic(

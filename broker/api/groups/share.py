@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.api.groups.consumer import may_describe_topics
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable, GroupIdNotFound, InvalidRequest
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
@@ -142,7 +141,7 @@ class ShareGroupApi:
             validate_share_heartbeat(heartbeat)
             result = await self._coordinator.share_group_heartbeat(heartbeat)
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return ShareGroupHeartbeatResponse(error_code=code, error_message=str(exc) or code.text)
         response = ShareGroupHeartbeatResponse(
             member_id=result.member_id, member_epoch=result.epoch, heartbeat_interval_ms=result.heartbeat_interval_ms
@@ -172,7 +171,7 @@ class ShareGroupApi:
         try:
             group = self._get_group(group_id)
         except CoordinatorError as exc:
-            return DescribedGroup(group_id=group_id, error_code=lookup_error_code(exc), error_message=str(exc) or None)
+            return DescribedGroup(group_id=group_id, error_code=exc.error_code, error_message=str(exc) or None)
         members, image = list(group.members.values()), self._image()
         description = DescribedGroup(
             group_id=group_id,
@@ -210,7 +209,7 @@ class ShareGroupApi:
                         raise InvalidRequest
                     topics = await self._describe_offsets(group, context, time_slice)
                 except CoordinatorError as exc:
-                    code = lookup_error_code(exc)
+                    code = exc.error_code
             partition_count += sum(len(topic.partitions) for topic in topics)
             results.append(
                 DescribeShareGroupOffsetsResponseGroup(group_id=group.group_id, topics=topics, error_code=code)
@@ -292,7 +291,7 @@ class ShareGroupApi:
                 raise CoordinatorNotAvailable
             failures = await self._coordinator.share_groups.alter_offsets(group_id, start_offsets)
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return AlterShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)
 
         def partition_result(
@@ -331,7 +330,7 @@ class ShareGroupApi:
         try:
             outcomes = await self._coordinator.share_groups.delete_offsets(request.group_id, topic_ids)
         except CoordinatorError as exc:
-            code = lookup_error_code(exc)
+            code = exc.error_code
             return DeleteShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)
 
         def result(topic: DeleteShareGroupOffsetsRequestTopic) -> DeleteShareGroupOffsetsResponseTopic:

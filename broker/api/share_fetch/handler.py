@@ -18,7 +18,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any, Final
 
-from odradek.broker.api.errors import lookup_error_code, to_error_code
+from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi
 from odradek.broker.api.share_fetch.in_flight import MAX_STEP_RANGES, ShareError, validate_acknowledgements
 from odradek.broker.api.share_fetch.partition import SharePartition, ShareServices
@@ -541,7 +541,7 @@ class DelayedShareFetch(DelayedOperation):
                 results.setdefault(key, PartitionData(key[1]))
         for key, failure in self._errors.items():
             # The Java consumer treats this error as fatal in a fetch, so it gets an empty response and fetches again.
-            if lookup_error_code(failure) is not ErrorCode.COORDINATOR_NOT_AVAILABLE:
+            if ErrorCode.for_exception(failure) is not ErrorCode.COORDINATOR_NOT_AVAILABLE:
                 result = results[key] = PartitionData(key[1], *_describe(failure, context))
                 result.current_leader = api.find_leader(key, result.error_code, leader_ids)
                 if key in must_respond:
@@ -584,7 +584,10 @@ def _is_full(reads: dict[TopicIdPartition, ShareRead], load_count: int = 0) -> b
 
 
 def _is_transient(failure: Exception) -> bool:
-    return isinstance(failure, _TRANSIENT_ERRORS) or lookup_error_code(failure) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    return (
+        isinstance(failure, _TRANSIENT_ERRORS)
+        or ErrorCode.for_exception(failure) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    )
 
 
 def _describe(failure: Exception, context: RequestContext) -> tuple[int, str]:

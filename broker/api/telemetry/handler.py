@@ -90,7 +90,7 @@ class TelemetryApi:
         try:
             instance.accept_get_subscriptions_request(self._now_ms())
         except TelemetryRequestError as exc:
-            return GetTelemetrySubscriptionsResponse(error_code=exc.code)
+            return GetTelemetrySubscriptionsResponse(error_code=exc.error_code)
         return GetTelemetrySubscriptionsResponse(
             client_instance_id=instance.instance_id,
             subscription_id=instance.subscription_id,
@@ -119,7 +119,7 @@ class TelemetryApi:
                 terminating=request.terminating,
             )
         except TelemetryRequestError as exc:
-            return PushTelemetryResponse(error_code=exc.code)
+            return PushTelemetryResponse(error_code=exc.error_code)
         if request.metrics:
             decode_payload = partial(
                 _decode_payload,

@@ -19,7 +19,7 @@ from odradek.config.definition import ConfigType, parse_value
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import CLIENT_METRICS_KEYS
 from odradek.config.validation import parse_match_patterns
-from odradek.protocol.errors import ErrorCode
+from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.protocol.uuids import ZERO_UUID, format_uuid, random_uuid
 
 logger = logging.getLogger(__name__)
@@ -59,12 +59,12 @@ class ClientMetricsSubscription(NamedTuple):
     patterns: Mapping[str, Any]
 
 
-class TelemetryRequestError(Exception):
-    """A telemetry request was rejected with the Kafka error `code`."""
+class TelemetryRequestError(KafkaError):
+    """A telemetry request was rejected."""
 
     def __init__(self, code: ErrorCode) -> None:
         super().__init__(code.text)
-        self.code = code
+        self.error_code = code
 
 
 class ClientMetricsInstance:
@@ -178,7 +178,7 @@ class ClientMetricsInstance:
             if payload_bytes > max_bytes:
                 raise TelemetryRequestError(ErrorCode.TELEMETRY_TOO_LARGE)
         except TelemetryRequestError as exc:
-            self.last_error = exc.code
+            self.last_error = exc.error_code
             raise
         self.last_error = ErrorCode.NONE
 

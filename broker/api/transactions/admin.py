@@ -24,7 +24,7 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Any
 
-from odradek.broker.api.errors import lookup_error_code, to_error_code
+from odradek.broker.api.errors import to_error_code
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator, TransactionFilter
 from odradek.broker.coordinator.transaction.records import group_by_topic
@@ -138,7 +138,7 @@ class TransactionAdminApi:
         try:
             transaction = self._coordinator.describe(transactional_id)
         except CoordinatorError as exc:
-            return TransactionState(transactional_id=transactional_id, error_code=lookup_error_code(exc))
+            return TransactionState(transactional_id=transactional_id, error_code=exc.error_code)
         return TransactionState(
             transactional_id=transactional_id,
             transaction_state=transaction.state.label,
@@ -168,7 +168,7 @@ class TransactionAdminApi:
                 context.get_filter(TRANSACTIONAL_ID_DESCRIBE),
             )
         except CoordinatorError as exc:
-            return ListTransactionsResponse(error_code=lookup_error_code(exc))
+            return ListTransactionsResponse(error_code=exc.error_code)
         states = lazy_map(
             lambda entry: list_transactions.TransactionState(
                 transactional_id=entry.transactional_id,

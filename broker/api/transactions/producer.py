@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
@@ -227,7 +226,7 @@ def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_w
     Returns:
         The error code. Earlier versions get INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED.
     """
-    code = lookup_error_code(exc)
+    code = exc.error_code
     if code is ErrorCode.PRODUCER_FENCED and version < first_version_with_fenced:
         return ErrorCode.INVALID_PRODUCER_EPOCH
     return code

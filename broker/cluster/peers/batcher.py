@@ -9,7 +9,6 @@ from typing import Generic, TypeVar
 
 from odradek.broker.cluster.peers.client import PeerUnavailable
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.protocol.errors import ErrorCode
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
@@ -17,8 +16,6 @@ R = TypeVar("R")
 
 MAX_BATCH_CALLS = 500
 MAX_QUEUED_CALLS = 100_000
-
-_ERROR_CODES: dict[int, ErrorCode] = {code.value: code for code in ErrorCode}
 
 
 class PeerBatcher(Generic[K, T, R]):
@@ -69,8 +66,3 @@ class PeerBatcher(Generic[K, T, R]):
 def _complete(future: asyncio.Future[R | None], result: R | None) -> None:
     if not future.done():
         future.set_result(result)
-
-
-def parse_error_code(code: int) -> ErrorCode:
-    """Convert the error code in a response, which a later release may have defined."""
-    return _ERROR_CODES.get(code, ErrorCode.UNKNOWN_SERVER_ERROR)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple
 
-from odradek.broker.cluster.peers.batcher import PeerBatcher, parse_error_code
+from odradek.broker.cluster.peers.batcher import PeerBatcher
 from odradek.broker.cluster.peers.client import MAX_CONNECTIONS, PeerClient, PeerUnavailable
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
@@ -51,7 +51,7 @@ class ShareStateRouter:
             self._peers.report_denied(node_id)
             raise ShareStateError(ErrorCode.COORDINATOR_NOT_AVAILABLE)  # the client's permissions are not at fault
         if row.error_code:
-            raise ShareStateError(parse_error_code(row.error_code), row.error_message)
+            raise ShareStateError(ErrorCode.for_code(row.error_code), row.error_message)
         return parse_row(row)
 
     async def _send(self, node_id: int, calls: dict[int, _Call]) -> dict[int, Any]:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Mapping
 from itertools import count
 from typing import NamedTuple
 
-from odradek.broker.cluster.peers.batcher import PeerBatcher, parse_error_code
+from odradek.broker.cluster.peers.batcher import PeerBatcher
 from odradek.broker.cluster.peers.client import PeerClient
 from odradek.broker.coordinator.errors import ApiError
 from odradek.broker.coordinator.transaction.markers import MarkerAppender
@@ -140,7 +140,7 @@ class MarkerRouter:
         request = WriteTxnMarkersRequest(markers=markers, sender_token=self._token, sequence=next(self._sequences))
         response = await self._peers.request(node_id, request, WRITE_MARKERS_VERSION)
         codes = {
-            (result.producer_id, TopicPartition(topic.name, row.partition_index)): parse_error_code(row.error_code)
+            (result.producer_id, TopicPartition(topic.name, row.partition_index)): ErrorCode.for_code(row.error_code)
             for result in response.markers
             for topic in result.topics
             for row in topic.partitions
@@ -211,7 +211,7 @@ class VerificationRouter:
             self._peers.report_denied(node_id)
         return {
             result.transactional_id: {
-                TopicPartition(topic.name, row.partition_index): parse_error_code(row.partition_error_code)
+                TopicPartition(topic.name, row.partition_index): ErrorCode.for_code(row.partition_error_code)
                 for topic in result.topic_results
                 for row in topic.results_by_partition
                 if row.partition_error_code not in _STALE_METADATA_ERRORS

@@ -109,7 +109,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         verifier: Verifies transactional offset commits with the transaction coordinator.
         now_ms: Returns the time in epoch milliseconds.
         new_uuid: Generates the unique part of member ids.
-        to_error_code: Maps an exception to its Kafka error code.
         image: Returns the current cluster metadata.
         consumer_config: Returns the current broker-wide consumer group config.
         share_config: Returns the current broker-wide share group config.
@@ -136,7 +135,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         verifier: TransactionVerifier,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
-        to_error_code: Callable[[BaseException], ErrorCode],
         image: Callable[[], MetadataImage],
         consumer_config: Callable[[], ConsumerGroupConfig],
         share_config: Callable[[], ShareGroupConfig],
@@ -162,7 +160,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             run_in_executor=run_in_executor,
             now_ms=now_ms,
             new_uuid=new_uuid,
-            to_error_code=to_error_code,
             limits=limits,
         )
         self._verifier = verifier
@@ -174,7 +171,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             time_source,
             internal_topics,
             now_ms=now_ms,
-            to_error_code=to_error_code,
             max_batch_bytes=max_batch_bytes,
         )
         self.group_stats = self._context.stats
@@ -330,7 +326,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
                 partition, lambda shard: operation(shard, lambda response: _complete_future(response_future, response))
             )
         except WriteFailed as error:
-            _complete_future(response_future, build_error_response(self._to_error_code(error)))
+            _complete_future(response_future, build_error_response(error.error_code))
             write_future = None
         if write_future is not None:
             write_future.add_done_callback(
@@ -346,7 +342,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     ) -> None:
         error = None if write_future.cancelled() else write_future.exception()
         if isinstance(error, CoordinatorError):
-            _complete_future(response_future, build_error_response(self._to_error_code(error)))
+            _complete_future(response_future, build_error_response(error.error_code))
         elif error is not None and not response_future.done():
             response_future.set_exception(error)
 
@@ -715,14 +711,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         try:
             codes = await self._runtime.execute(partition, lambda shard: shard.delete_groups(group_ids))
         except CoordinatorError as error:
-            return dict.fromkeys(group_ids, self._to_error_code(error))
+            return dict.fromkeys(group_ids, error.error_code)
         for group_id in group_ids:
             if group_id not in codes:
                 try:
                     await self.share_groups.delete_group(group_id)
                     codes[group_id] = ErrorCode.NONE
                 except CoordinatorError as error:
-                    codes[group_id] = self._to_error_code(error)
+                    codes[group_id] = error.error_code
         return codes
 
 

@@ -182,7 +182,6 @@ class GroupCoordinatorShard:
         self.offsets = OffsetMetadataManager()
         self._limits = context.limits
         self._stats = context.stats
-        self._to_error_code = context.to_error_code
         self._rebalancer = Rebalancer(
             self.classic_groups, config, timers, now_ms, submit, self._has_offsets, context.stats.rebalance_log
         )
@@ -193,7 +192,6 @@ class GroupCoordinatorShard:
             now_ms=now_ms,
             new_uuid=new_uuid,
             stats=context.stats,
-            to_error_code=context.to_error_code,
         )
         self.consumer_manager = ConsumerGroupManager(
             groups=self.consumer_groups,
@@ -603,7 +601,7 @@ class GroupCoordinatorShard:
                 elif group_id not in self._dormant_groups.streams_keys_by_group:
                     raise GroupIdNotFound(group_id)
             except CoordinatorError as error:
-                codes[group_id] = self._to_error_code(error)
+                codes[group_id] = error.error_code
                 continue
             codes[group_id] = ErrorCode.NONE
             groups[group_id] = group

@@ -19,7 +19,6 @@ from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCrea
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
-from odradek.protocol.errors import ErrorCode
 
 S = TypeVar("S", bound=CoordinatorShard)
 
@@ -34,7 +33,6 @@ class Coordinator(ABC, Generic[S]):
         time_source: Monotonic time, for timers and latency metrics.
         internal_topics: Creates the internal topic on first use.
         now_ms: Returns epoch milliseconds, for record timestamps.
-        to_error_code: Maps an exception to its Kafka error code.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
     """
 
@@ -50,12 +48,10 @@ class Coordinator(ABC, Generic[S]):
         internal_topics: InternalTopicCreator,
         *,
         now_ms: Callable[[], int],
-        to_error_code: Callable[[BaseException], ErrorCode],
         max_batch_bytes: int,
     ) -> None:
         self._node_id = node_id
         self._log = log
-        self._to_error_code = to_error_code
         self._tasks = tasks
         self._now_ms = now_ms
         self._internal_topics = internal_topics
@@ -66,7 +62,6 @@ class Coordinator(ABC, Generic[S]):
             tasks=tasks,
             wall_clock_ms=now_ms,
             monotonic_ms=time_source.now_ms,
-            to_error_code=to_error_code,
             shard_factory=self._new_shard,
             on_loaded=self._on_shard_loaded,
             max_batch_bytes=max_batch_bytes,

@@ -330,7 +330,6 @@ class CoordinatorAppender(Generic[S]):
         log: CoordinatorLog,
         wall_clock_ms: Callable[[], int],
         monotonic_ms: Callable[[], float],
-        to_error_code: Callable[[BaseException], ErrorCode],
         max_batch_bytes: int,
         stats: CoordinatorRuntimeMetrics,
         check_active: Callable[[CoordinatorContext[S]], bool],
@@ -341,7 +340,6 @@ class CoordinatorAppender(Generic[S]):
         self._name = name
         self._log = log
         self._wall_clock_ms = wall_clock_ms
-        self._to_error_code = to_error_code
         self._max_batch_bytes = max_batch_bytes
         self._bulk_step_lock = asyncio.Lock()  # lets one shard per event loop iteration continue a bulk result
 
@@ -460,7 +458,7 @@ class CoordinatorAppender(Generic[S]):
                 batch = self._build_batch(chunk, context.partition, transaction)
                 next_offset = await self._log.append(context.partition, batch, verification)
             except Exception as error:  # The shard stays active, unless the outcome is unknown.
-                append_error_code = self._to_error_code(error)
+                append_error_code = ErrorCode.for_exception(error)
                 code = map_append_error(append_error_code)
                 logger.warning(
                     "coordinator append failed coordinator=%s partition=%d error=%s records=%d reason=%s",
@@ -534,7 +532,6 @@ class CoordinatorRuntime(Generic[S]):
         tasks: Runs loads and writes that cannot finish synchronously.
         wall_clock_ms: Returns epoch milliseconds, for record timestamps.
         monotonic_ms: Returns monotonic milliseconds, for latency metrics.
-        to_error_code: Maps an exception to its Kafka error code.
         shard_factory: Creates the empty shard for a partition.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
         on_loaded: Called with the partition and the shard when it has become active.
@@ -548,7 +545,6 @@ class CoordinatorRuntime(Generic[S]):
         tasks: TaskSpawner,
         wall_clock_ms: Callable[[], int],
         monotonic_ms: Callable[[], float],
-        to_error_code: Callable[[BaseException], ErrorCode],
         shard_factory: Callable[[int], S],
         max_batch_bytes: int,
         on_loaded: Callable[[int, S], None] = lambda partition, shard: None,
@@ -565,7 +561,6 @@ class CoordinatorRuntime(Generic[S]):
             log=log,
             wall_clock_ms=wall_clock_ms,
             monotonic_ms=monotonic_ms,
-            to_error_code=to_error_code,
             max_batch_bytes=max_batch_bytes,
             stats=self.stats,
             check_active=self._check_active,

@@ -60,7 +60,6 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         config: The snapshot and pruning intervals.
         internal_topics: Creates `__share_group_state` on first use.
         now_ms: Returns epoch milliseconds.
-        to_error_code: Maps an exception to its Kafka error code.
         image: Returns the current metadata image.
         limit: The memory limit that the state counts towards.
         find_partition: Returns a hosted partition, or None. Omitted in cluster mode, where consumers read only durable
@@ -80,7 +79,6 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         config: ShareCoordinatorConfig,
         internal_topics: InternalTopicCreator,
         now_ms: Callable[[], int],
-        to_error_code: Callable[[BaseException], ErrorCode],
         image: Callable[[], MetadataImage],
         limit: ResourceLimit,
         find_partition: Callable[[tuple[str, int]], Partition | None] | None = None,
@@ -92,7 +90,6 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
             time_source,
             internal_topics,
             now_ms=now_ms,
-            to_error_code=to_error_code,
             max_batch_bytes=MAX_BATCH_BYTES,
         )
         self._config = config
@@ -140,7 +137,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         except ShareStateError:
             raise
         except CoordinatorError as error:
-            raise ShareStateError(self._to_error_code(error)) from None
+            raise ShareStateError(error.error_code) from None
         if is_write and shard.needs_snapshot(key, self._config.updates_per_snapshot):
             self._runtime.submit(partition, methodcaller("snapshot", key, self._config.updates_per_snapshot))
             if shard.end_offset - shard.pruned_offset > MAX_UNPRUNED_RECORDS + 4 * len(shard):

@@ -136,7 +136,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         markers: Writes transaction markers to partitions.
         now_ms: Returns the time in epoch milliseconds.
         transaction_version: Returns the finalized transaction.version.
-        to_error_code: Maps an exception to its Kafka error code.
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
@@ -160,7 +159,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         markers: TransactionMarkerSender,
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
-        to_error_code: Callable[[BaseException], ErrorCode],
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
@@ -182,7 +180,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             time_source,
             internal_topics,
             now_ms=now_ms,
-            to_error_code=to_error_code,
             max_batch_bytes=max_batch_bytes,
         )
         self._abort_timer = self._timers.create_timer(self._abort_periodically)
@@ -309,7 +306,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 transactional_id, producer, partitions, client_transaction_version=TRANSACTION_VERSION_2
             )
         except CoordinatorError as error:
-            return dict.fromkeys(partitions, self._to_error_code(error))
+            return dict.fromkeys(partitions, error.error_code)
         return dict.fromkeys(partitions, ErrorCode.NONE)
 
     def is_ending(self, transactional_id: str) -> bool:
@@ -427,7 +424,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             except CoordinatorError as error:
                 if shard.is_closed:
                     return
-                code = self._to_error_code(error)
+                code = error.error_code
                 logger.warning(
                     "failed to write transaction completion, retrying transactional_id=%s error=%s",
                     transactional_id,
@@ -462,7 +459,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         except NotCoordinator:
             raise
         except CoordinatorError as error:
-            code = self._to_error_code(error)
+            code = error.error_code
             logger.warning(
                 "failed to abort timed-out transaction transactional_id=%s error=%s", transactional_id, code.name
             )

@@ -79,7 +79,6 @@ class TransactionMarkerSender:
     Args:
         write: Appends one marker.
         exists: Returns whether a partition still exists.
-        to_error_code: Maps an exception to its Kafka error code.
         time_source: Scheduler for retry backoff.
     """
 
@@ -87,12 +86,10 @@ class TransactionMarkerSender:
         self,
         write: MarkerAppender,
         exists: Callable[[TopicPartition], bool],
-        to_error_code: Callable[[BaseException], ErrorCode],
         time_source: TimeSource,
     ) -> None:
         self._append_marker = write
         self._partition_exists = exists
-        self._to_error_code = to_error_code
         self._time_source = time_source
         self._backoffs: set[ExponentialBackoff] = set()
         self._next_log_ms: dict[ErrorCode, float] = {}
@@ -172,7 +169,7 @@ class TransactionMarkerSender:
                 )
                 return True
             except Exception as error:  # The transaction cannot complete without the marker, so retry.
-                code = self._to_error_code(error)
+                code = ErrorCode.for_exception(error)
                 if code is ErrorCode.INVALID_PRODUCER_EPOCH:
                     # The partition rejects the marker's producer epoch as stale. This means that the marker was already
                     # written before the coordinator restarted.

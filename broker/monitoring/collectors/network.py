@@ -44,7 +44,6 @@ from odradek.protocol.errors import ErrorCode
 MAX_QUOTA_SERIES = 200
 """Maximum number of series per quota type. Clients choose their own ids, so there is no natural limit."""
 
-_ERROR_CODE_NAMES = {int(code): code.name for code in ErrorCode}
 _EMPTY_HISTOGRAM = Histogram()
 _ZERO_SUMMARY = Summary(tuple((quantile, 0) for quantile in QUANTILES), 0, 0)
 API_KEYS_BY_PURGATORY = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords": ApiKey.DELETE_RECORDS}
@@ -181,7 +180,7 @@ def request_sources(
 def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[Sample]:
     for api, api_stats in active_apis:
         for code, count in tuple(api_stats.errors.items()):
-            yield (api, _ERROR_CODE_NAMES.get(code, str(code))), count
+            yield (api, ErrorCode.for_code(code).name), count
 
 
 def _delayed_request_samples(socket_server: SocketServer) -> Iterable[Sample | None]:

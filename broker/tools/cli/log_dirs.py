@@ -96,6 +96,5 @@ def _log_dir_to_json(result: DescribeLogDirsResult, topics: set[str]) -> dict[st
 
 def _java_exception_name(code: int) -> str:
     """Return the Java exception class name that Kafka's tool prints for an error code."""
-    names = {int(error): error.name for error in ErrorCode}
-    name_parts = names.get(code, "UNKNOWN_SERVER_ERROR").removesuffix("_ERROR").split("_")
+    name_parts = ErrorCode.for_code(code).name.removesuffix("_ERROR").split("_")
     return f"{JAVA_ERROR_PACKAGE}{''.join(map(str.capitalize, name_parts))}Exception"

@@ -8,7 +8,6 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
 from odradek.broker.api.groups.consumer import ConsumerGroupApi
@@ -26,7 +25,7 @@ from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.config.views import GroupCoordinatorConfig, ListenerConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.errors import ErrorCode
+from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.records.control import build_marker
@@ -40,20 +39,12 @@ NODE_ID = 7
 START_MS = 1_700_000_000_000
 
 
-class StorageDown(Exception):
+class StorageDown(KafkaError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """The log directory is offline."""
 
 
-class BatchTooLarge(Exception):
+class BatchTooLarge(KafkaError, code=ErrorCode.MESSAGE_TOO_LARGE):
     """The batch exceeds the log's size limit."""
-
-
-CODES = {StorageDown: ErrorCode.KAFKA_STORAGE_ERROR, BatchTooLarge: ErrorCode.MESSAGE_TOO_LARGE}
-
-
-def error_code_of(failure: BaseException) -> ErrorCode:
-    """Map a simulated log failure or broker exception to its error code."""
-    return CODES.get(type(failure)) or lookup_error_code(failure)
 
 
 async def settle() -> None:
@@ -272,7 +263,6 @@ class GroupRig:
             verifier=self.verifier,  # type: ignore[arg-type]  # only verify() is called
             now_ms=self.time.wall_ms,
             new_uuid=lambda: f"uuid{next(self._uuids)}",
-            to_error_code=error_code_of,
             image=self.image,
             consumer_config=lambda: self.config.consumer,
             share_config=lambda: self.share_config,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any, NamedTuple
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.transactions.admin import TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
@@ -19,12 +18,10 @@ from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.config.views import TransactionConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.storage.errors import InvalidProducerEpoch
 from odradek.storage.types import TopicPartition
 from tests.support.sim.groups import (
-    CODES,
     LISTENER,
     NODE_ID,
     FakeTaskSpawner,
@@ -36,13 +33,7 @@ from tests.support.sim.groups import (
     topic_image,
 )
 
-MARKER_CODES = {**CODES, InvalidProducerEpoch: ErrorCode.INVALID_PRODUCER_EPOCH}
-
 TOPICS = {"t": 3, "u": 2}
-
-
-def code_of(failure: BaseException) -> ErrorCode:
-    return MARKER_CODES.get(type(failure)) or lookup_error_code(failure)
 
 
 class WrittenMarker(NamedTuple):
@@ -160,11 +151,10 @@ class TransactionRig:
             internal_topics=InternalTopicCreator(lambda name: name in self.created, self._create),
             producer_ids=self.producer_ids,
             markers=TransactionMarkerSender(
-                self.partitions.write, lambda tp: self.image().partition(tp) is not None, code_of, self.time
+                self.partitions.write, lambda tp: self.image().partition(tp) is not None, self.time
             ),
             now_ms=self.time.wall_ms,
             transaction_version=lambda: self.server_version,
-            to_error_code=code_of,
             run_in_executor=run_inline,
             is_clustered=is_clustered,
         )

@@ -11,9 +11,9 @@ import odradek.broker.coordinator.transaction.errors
 import odradek.broker.metadata.errors
 import odradek.broker.partition.errors
 import odradek.storage.errors
-from odradek.broker.api.errors import ERROR_CODES
 from odradek.broker.coordinator.errors import ApiError
 from odradek.broker.coordinator.transaction.errors import ProducerIdNeeded
+from odradek.protocol.errors import ErrorCode
 
 ERROR_MODULES = (
     odradek.broker.coordinator.errors,
@@ -27,7 +27,7 @@ INTERNAL_ERRORS = {ProducerIdNeeded}
 
 
 def leaf_exceptions(module: ModuleType) -> list[type[Exception]]:
-    """Return the exception classes defined in a module that have no subclasses."""
+    """Return the exception classes defined in a module that have no subclasses in it."""
     classes = [
         error_type
         for error_type in vars(module).values()
@@ -36,7 +36,7 @@ def leaf_exceptions(module: ModuleType) -> list[type[Exception]]:
     return [
         error_type
         for error_type in classes
-        if error_type.__module__ == module.__name__ and not error_type.__subclasses__()
+        if error_type.__module__ == module.__name__ and not any(error_type in other.__bases__ for other in classes)
     ]
 
 
@@ -46,6 +46,7 @@ def test_every_error_has_a_code(module: ModuleType) -> None:
     missing = {
         error_type
         for error_type in leaf_exceptions(module)
-        if not issubclass(error_type, ApiError) and not ERROR_CODES.keys() & set(error_type.__mro__)
+        if not issubclass(error_type, ApiError)
+        and ErrorCode.for_exception(error_type.__new__(error_type)) is ErrorCode.UNKNOWN_SERVER_ERROR
     }
     assert missing <= INTERNAL_ERRORS

@@ -327,9 +327,7 @@ class ClassicGroupManager:
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         stats: GroupCoordinatorMetrics,
-        to_error_code: Callable[[BaseException], ErrorCode],
     ) -> None:
-        self._to_error_code = to_error_code
         self._stats = stats
         self._groups = groups
         self._config = config
@@ -409,7 +407,7 @@ class ClassicGroupManager:
         try:
             member = group.validate_member(request.member_id, request.group_instance_id)
         except CoordinatorError as error:
-            return _reject_join(respond, self._to_error_code(error), request.member_id)
+            return _reject_join(respond, error.error_code, request.member_id)
         if group.is_empty:
             return _reject_join(respond, ErrorCode.UNKNOWN_MEMBER_ID, request.member_id)
         has_same_metadata = member.protocols == request.protocols
@@ -494,7 +492,7 @@ class ClassicGroupManager:
         try:
             member = self._validate_sync(group, request)
         except CoordinatorError as error:
-            respond(SyncResult(self._to_error_code(error)))
+            respond(SyncResult(error.error_code))
             return CoordinatorResult(None)
         if _is_protocol_mismatch(request.protocol_type, group.protocol_type) or _is_protocol_mismatch(
             request.protocol_name, group.protocol_name
@@ -595,7 +593,7 @@ class ClassicGroupManager:
             try:
                 group.validate_member(member_id, entry.group_instance_id)
             except CoordinatorError as error:
-                return self._to_error_code(error)
+                return error.error_code
         reason = entry.reason or "not provided"
         logger.info("member left group=%s member=%s reason=%s", group.group_id, member_id, reason)
         group.remove(member_id)

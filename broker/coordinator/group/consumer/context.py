@@ -12,7 +12,6 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
-from odradek.protocol.errors import ErrorCode
 
 
 class ConsumerGroupContext:
@@ -27,11 +26,9 @@ class ConsumerGroupContext:
         run_in_executor: RunInExecutor,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
-        to_error_code: Callable[[BaseException], ErrorCode],
         limits: ResourceLimits | None = None,
     ) -> None:
         self.limits = limits or ResourceLimits()
-        self.to_error_code = to_error_code
         self.classic_group_max_size = config.max_size
         self.config: ConsumerGroupConfig = config.consumer
         self.image = image

@@ -537,7 +537,6 @@ class ClassicMemberHandler:
     ) -> None:
         self._membership = membership
         self._context = context
-        self._to_error_code = context.to_error_code
         self._regex_resolver = regex_resolver
         self._migrator = migrator
 
@@ -554,7 +553,7 @@ class ClassicMemberHandler:
         try:
             return self._join(group, request, respond)
         except CoordinatorError as error:
-            respond(JoinResult(self._to_error_code(error), request.member_id))
+            respond(JoinResult(error.error_code, request.member_id))
             return CoordinatorResult(None)
 
     def _join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
@@ -670,7 +669,7 @@ class ClassicMemberHandler:
             member = self._validate_member(group, request.member_id, request.group_instance_id, request.generation_id)
             respond(self._sync_member(group, member, request))
         except CoordinatorError as error:
-            respond(SyncResult(self._to_error_code(error)))
+            respond(SyncResult(error.error_code))
         return CoordinatorResult(None)
 
     def _sync_member(self, group: ConsumerGroup, member: ConsumerGroupMember, request: SyncRequest) -> SyncResult:
@@ -746,7 +745,7 @@ class ClassicMemberHandler:
                 member = self._get_leaving_member(group, entry)
                 members[member.member_id] = member
             except CoordinatorError as error:
-                code = self._to_error_code(error)
+                code = error.error_code
             results.append(LeaveResult(entry.member_id, entry.group_instance_id, code))
         return self._membership.fence_members(group, list(members.values()), "left the group", results)
 

@@ -25,7 +25,6 @@ INT32_MAX, INT64_MAX = 2**31 - 1, 2**63 - 1
 MAX_NAME_LENGTH = 4096
 """Limit on a name or setting, well below the 32767 bytes of a protocol string."""
 
-_ERRORS = {int(error): error for error in ErrorCode}
 _EXPLANATIONS = {
     ErrorCode.UNKNOWN_MEMBER_ID: "The group has active members. Stop all of its consumers, then apply again.",
     ErrorCode.NON_EMPTY_GROUP: "The group has active members. Stop all of its consumers, then apply again.",
@@ -151,7 +150,7 @@ async def send_action(
         response = await page.client.request(request, node_id=node_id)
         results = list(get_results(response))
         failures = [result for result in results if result.error_code]
-        outcome = _ERRORS[failures[0].error_code].name if failures else ErrorCode.NONE.name
+        outcome = ErrorCode.for_code(failures[0].error_code).name if failures else ErrorCode.NONE.name
     except QuotaExceeded:
         outcome = ErrorCode.THROTTLING_QUOTA_EXCEEDED.name
         raise
@@ -170,7 +169,7 @@ async def send_action(
 
 def describe_error(result: Any) -> str:
     """Explain the error code, and any error message, in a part of a response."""
-    error = _ERRORS[result.error_code]
+    error = ErrorCode.for_code(result.error_code)
     return f"{_EXPLANATIONS.get(error) or getattr(result, 'error_message', None) or error.text} ({error.name})"
 
 

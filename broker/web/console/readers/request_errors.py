@@ -23,7 +23,6 @@ TRANSIENT_ERRORS = frozenset(
 """Clients get these after a startup or a change of leader, and recover by themselves."""
 
 _API_NAMES = {int(key): key.name.title().replace("_", "") for key in ApiKey}
-_ERROR_CODES = {int(code): code for code in ErrorCode}
 
 
 def read_all_request_errors(components: MonitoredComponents) -> Iterator[RequestErrorRow]:
@@ -34,7 +33,7 @@ def read_all_request_errors(components: MonitoredComponents) -> Iterator[Request
         topic = error.topic
         if isinstance(topic, bytes):
             topic = topics[topic].name if topic in topics else ""
-        code = _ERROR_CODES.get(error.error, ErrorCode.UNKNOWN_SERVER_ERROR) if isinstance(error.error, int) else None
+        code = ErrorCode.for_code(error.error) if isinstance(error.error, int) else None
         yield RequestErrorRow(
             api=_API_NAMES.get(error.api_key, "Unknown" if error.api_key == -1 else f"API key {error.api_key}"),
             error="Connection closed" if code is None else code.name,

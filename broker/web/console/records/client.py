@@ -19,7 +19,6 @@ from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOff
 FETCH_VERSION = 12
 """The last version that identifies topics by name."""
 LIST_OFFSETS_TIMEOUT_MS = 5_000
-ERROR_NAMES = {code.value: code.name for code in ErrorCode}
 
 
 class PartitionUnavailable(Exception):
@@ -67,7 +66,7 @@ class TopicClient:
                 continue
             for result in response.topics[0].partitions:
                 if result.error_code:
-                    errors[result.partition_index] = ERROR_NAMES[result.error_code]
+                    errors[result.partition_index] = ErrorCode.for_code(result.error_code).name
                 else:
                     offsets[result.partition_index] = result.offset
         return offsets
@@ -93,7 +92,7 @@ class TopicClient:
             return self._prefetched.pop((partition, offset))
         response = await self._request(partition, self._build_fetch({partition: offset}, max_bytes), FETCH_VERSION)
         if response.error_code:
-            raise PartitionUnavailable(ERROR_NAMES[response.error_code])
+            raise PartitionUnavailable(ErrorCode.for_code(response.error_code).name)
         return response.responses[0].partitions[0] if response.responses else None
 
     async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
@@ -128,7 +127,7 @@ class TopicClient:
         request = DescribeProducersRequest(topics=[TopicRequest(name=self._topic, partition_indexes=[partition])])
         result = (await self._request(partition, request)).topics[0].partitions[0]
         if result.error_code:
-            raise PartitionUnavailable(ERROR_NAMES[result.error_code])
+            raise PartitionUnavailable(ErrorCode.for_code(result.error_code).name)
         return {
             producer.producer_id: producer.current_txn_start_offset
             for producer in result.active_producers

@@ -26,7 +26,7 @@ from odradek.broker.api.fetch.list_offsets import EARLIEST, EARLIEST_LOCAL
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.web.console.client import QuotaExceeded
-from odradek.broker.web.console.records.client import ERROR_NAMES, PartitionUnavailable, TopicClient
+from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import SCHEMA_PREFIX_SIZE, Preview, find_schema_id, preview
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
@@ -296,7 +296,7 @@ class RecordScanner:
                 raise PartitionUnavailable(ErrorCode.OFFSET_OUT_OF_RANGE.name)
             self._update(partition, start=log_start_offset)
         elif result.error_code:
-            raise PartitionUnavailable(ERROR_NAMES[result.error_code])
+            raise PartitionUnavailable(ErrorCode.for_code(result.error_code).name)
         elif result.high_watermark < remaining.end:
             self._update(partition, end=result.high_watermark)
         elif result.records:

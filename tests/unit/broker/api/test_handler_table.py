@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import inspect
-from types import ModuleType
 from typing import Any
 
 import pytest
 
 from odradek.broker.api.docs import documented_routes
-from odradek.broker.api.errors import ERROR_CODES, lookup_error_code, to_error_code
+from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.versions import build_handler_table
 from odradek.broker.coordinator import errors as coordinator_errors
-from odradek.broker.coordinator.transaction import errors as transaction_errors
-from odradek.broker.metadata import errors as metadata_errors
 from odradek.broker.network.route import Route
 from odradek.broker.partition import errors as partition_errors
 from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
@@ -68,42 +64,12 @@ def test_only_produce_advertises_rejected_versions() -> None:
     assert [produce.supports(version) for version in (0, 2, 3, 13, 14)] == [False, False, True, True, False]
 
 
-ERROR_MODULES = (coordinator_errors, transaction_errors, partition_errors, metadata_errors, storage_errors)
-UNMAPPED_ERRORS = (coordinator_errors.ApiError, transaction_errors.ProducerIdNeeded)
-"""Exceptions that carry their own code or never reach a client."""
-
-
-def list_leaf_exceptions(module: ModuleType) -> list[type[BaseException]]:
-    """Return a module's public exception classes that have no subclasses."""
-    declared = [
-        value
-        for name, value in vars(module).items()
-        if inspect.isclass(value)
-        and issubclass(value, BaseException)
-        and value.__module__ == module.__name__
-        and not name.startswith("_")
-    ]
-    parents = {base for value in declared for base in value.__bases__}
-    return [value for value in declared if value not in parents]
-
-
-@pytest.mark.parametrize(
-    "failure",
-    [
-        item
-        for module in ERROR_MODULES
-        for item in list_leaf_exceptions(module)
-        if not issubclass(item, UNMAPPED_ERRORS)
-    ],
-)
-def test_every_exception_has_an_error_code(failure: type[BaseException]) -> None:
-    assert any(ancestor in ERROR_CODES for ancestor in failure.__mro__)
-
-
 def test_explicit_error_code_is_preserved() -> None:
-    assert lookup_error_code(coordinator_errors.WriteFailed(ErrorCode.NOT_COORDINATOR)) is ErrorCode.NOT_COORDINATOR
     assert (
-        lookup_error_code(coordinator_errors.TransactionVerificationFailed(ErrorCode.INVALID_TXN_STATE))
+        ErrorCode.for_exception(coordinator_errors.WriteFailed(ErrorCode.NOT_COORDINATOR)) is ErrorCode.NOT_COORDINATOR
+    )
+    assert (
+        ErrorCode.for_exception(coordinator_errors.TransactionVerificationFailed(ErrorCode.INVALID_TXN_STATE))
         is ErrorCode.INVALID_TXN_STATE
     )
 
@@ -112,7 +78,7 @@ def test_subclass_inherits_error_code() -> None:
     class Special(storage_errors.StorageFailure):
         pass
 
-    assert lookup_error_code(Special("x")) is ErrorCode.KAFKA_STORAGE_ERROR
+    assert ErrorCode.for_exception(Special("x")) is ErrorCode.KAFKA_STORAGE_ERROR
 
 
 def test_unmapped_exception_is_logged_as_unknown_server_error(caplog: pytest.LogCaptureFixture) -> None:

@@ -52,7 +52,7 @@ def _code(call: object) -> ErrorCode:
     try:
         call()  # type: ignore[operator]
     except TelemetryRequestError as exc:
-        return exc.code
+        return exc.error_code
     return E.NONE
 
 

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 import pytest
 
 from odradek.broker.api import clustered
-from odradek.broker.api.errors import ERROR_CODES
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.cluster.peers.transactions import MarkerRouter
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
@@ -290,7 +289,7 @@ async def test_only_markers_of_other_brokers_bypass_the_producer_limit(
         each.topics[0].leader_epochs = [0]
     response = await harness.call(WriteTxnMarkersRequest(markers=markers, sender_token=sender_token), 2)
     codes = [result.topics[0].partitions[0].error_code for result in response.markers]
-    assert codes == [E.NONE] * GUARANTEED_PRODUCERS + [ERROR_CODES[TooManyProducers] if is_limited else E.NONE]
+    assert codes == [E.NONE] * GUARANTEED_PRODUCERS + [TooManyProducers.error_code if is_limited else E.NONE]
 
 
 async def test_listed_follower_reports_no_producers(harness: TransactionsHarness) -> None:

@@ -11,7 +11,7 @@ from odradek.broker.coordinator.runtime.runtime import LINGER_BACKOFF_WRITES, Co
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from tests.support.sim.groups import CODES, BatchTooLarge, FakeTaskSpawner, MemoryLog, StorageDown, settle
+from tests.support.sim.groups import BatchTooLarge, FakeTaskSpawner, MemoryLog, StorageDown, settle
 
 
 class ListShard:
@@ -51,7 +51,6 @@ def make_runtime(log: MemoryLog, *, max_batch_bytes: int = 1_000_000) -> Coordin
         tasks=FakeTaskSpawner(),
         wall_clock_ms=lambda: 1000,
         monotonic_ms=lambda: 0.0,
-        to_error_code=lambda failure: CODES.get(type(failure), ErrorCode.UNKNOWN_SERVER_ERROR),
         shard_factory=ListShard,
         max_batch_bytes=max_batch_bytes,
     )

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, Coo
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TransactionalWrite
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.protocol.errors import ErrorCode
-from tests.support.sim.groups import FakeTaskSpawner, MemoryLog, StorageDown, error_code_of, settle
+from tests.support.sim.groups import FakeTaskSpawner, MemoryLog, StorageDown, settle
 
 
 class RecordingShard:
@@ -49,7 +49,6 @@ class History:
             tasks=FakeTaskSpawner(),
             wall_clock_ms=lambda: 1,
             monotonic_ms=lambda: 0.0,
-            to_error_code=error_code_of,
             shard_factory=RecordingShard,
             max_batch_bytes=600,
         )

@@ -42,7 +42,6 @@ from tests.support.sim.groups import (
     MemoryLog,
     SimTime,
     StorageDown,
-    error_code_of,
     settle,
     topic_image,
 )
@@ -77,7 +76,6 @@ class Rig:
             config=CONFIG,
             internal_topics=InternalTopicCreator(lambda _: bool(self.coordinator.shards()), self._create_topic),
             now_ms=self.time.wall_ms,
-            to_error_code=error_code_of,
             image=lambda: self.image,
             limit=self.limit,
             find_partition=(lambda _: hosted) if starts else None,

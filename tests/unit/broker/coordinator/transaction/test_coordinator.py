@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import (
     CoordinatorError,
     CoordinatorLoadInProgress,
@@ -45,7 +44,7 @@ async def end_txn(
 async def raised_error_code(call: object) -> ErrorCode:
     with pytest.raises(CoordinatorError) as error:
         await call  # type: ignore[misc]
-    return lookup_error_code(error.value)
+    return ErrorCode.for_exception(error.value)
 
 
 # -- markers ----------------------------------------------------------------------------------------------------------

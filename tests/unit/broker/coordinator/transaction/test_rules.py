@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.api.errors import lookup_error_code
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.transaction import rules
 from odradek.broker.coordinator.transaction.errors import (
@@ -72,7 +71,7 @@ def end_txn_outcome(
             context=make_context(before),
         )
     except CoordinatorError as error:
-        return int(lookup_error_code(error))
+        return int(ErrorCode.for_exception(error))
     if after is None:
         return "done"
     assert after.state is (S.PREPARE_COMMIT if is_commit else S.PREPARE_ABORT)
