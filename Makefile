@@ -263,7 +263,7 @@ docs: dev
 	$(BIN)/python -m odradek.config.docs > docs/reference/config.md
 	$(BIN)/python -m odradek.config.docs --no-effect > docs/reference/config-no-effect.md
 	$(BIN)/python -m odradek.broker.api.docs > docs/reference/apis.md
-	$(BIN)/python -m odradek.broker.monitoring.metrics.docs > docs/reference/metrics.md
+	$(BIN)/python -m odradek.broker.monitoring.collectors.docs > docs/reference/metrics.md
 	$(BIN)/python docker/grafana/generator
 	$(BIN)/mkdocs build --strict
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 
+from odradek.broker.monitoring.collectors.lag import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.monitoring.damage import describe_storage_problems
@@ -15,9 +16,7 @@ from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
-from odradek.broker.monitoring.metrics.catalog.custom import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
-from odradek.broker.monitoring.metrics.sources import is_enabled
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -150,7 +149,7 @@ class MonitoringServer:
             await self._lag_monitor.refresh(
                 coordinators.image,
                 coordinators.groups.shards,
-                include_oldest_timestamps=is_enabled(OLDEST_TIMESTAMP, self._metrics_config()),
+                include_oldest_timestamps=OLDEST_TIMESTAMP.is_enabled(self._metrics_config()),
                 coordinator=coordinators.groups,
             )
         return self._lag_monitor.latest

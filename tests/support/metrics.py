@@ -13,7 +13,7 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.durability import FsyncMetrics
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics, GroupCoordinatorMetrics
-from odradek.broker.monitoring.collectors.cluster import cluster_sources
+from odradek.broker.monitoring.collectors import cluster
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.lag.monitor import LagMonitor
@@ -136,7 +136,11 @@ class MetricsHarness:
         lag.latest = _lag_snapshot()
         components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
         components.audit.console_actions["create_topic", True] = 1
-        self.sources = (*broker_sources(components, lag), *cluster_sources(fake_cluster_monitor(), 0))
+        self.sources = (
+            *broker_sources(components, lag),
+            *cluster.PROCESS_METRICS.bind(components),
+            *cluster.METRICS.bind(fake_cluster_monitor()),
+        )
         self.registry = build_registry(self.sources, lambda: self.config)
 
     def _exceed_quotas(self) -> None:

@@ -9,9 +9,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
-from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricType
 from odradek.broker.monitoring.metrics.exposition import cumulative_buckets
-from odradek.broker.monitoring.metrics.sources import AnySource, HistogramSource, SummarySource, TableSource, is_enabled
+from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource, MetricType, Summary
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 
@@ -19,53 +18,42 @@ from odradek.config.views import MetricsConfig
 class SourceCollector(Collector):
     """Converts metric sources to prometheus_client metric families."""
 
-    def __init__(self, sources: Iterable[AnySource], config: Callable[[], MetricsConfig]) -> None:
+    def __init__(self, sources: Iterable[MetricSource], config: Callable[[], MetricsConfig]) -> None:
         self._sources = tuple(sources)
         self._config = config
 
     def collect(self) -> Iterator[Family]:
         """Yield the families of one scrape."""
-        return (family for metric, family in self._families() if is_enabled(metric, self._config()))
+        for source in self._sources:
+            rows = [row for row in source.rows() if row is not None]
+            for metric in source.metrics:
+                if metric.is_enabled(self._config()):
+                    samples = [(labels, value) for labels, item in rows if (value := metric.read(item)) is not None]
+                    yield _FAMILY_BUILDERS.get(metric.kind, _family)(metric, samples)
 
     def describe(self) -> Iterable[Family]:
         """Return nothing, so that registration does not trigger a collection."""
         return ()
 
-    def _families(self) -> Iterator[tuple[Metric, Family]]:
-        for source in self._sources:
-            if isinstance(source, TableSource):
-                rows = [row for row in source.rows() if row is not None]
-                for index, metric in enumerate(source.metrics):
-                    yield metric, _family(metric, [(labels, values[index]) for labels, values in rows])
-            elif isinstance(source, HistogramSource):
-                yield source.metric, _histogram_family(source.metric, source.histograms())
-            elif isinstance(source, SummarySource):
-                yield source.metric, _summary_family(source)
-            else:
-                samples = [sample for sample in source.samples() if sample is not None]
-                yield source.metric, _family(source.metric, samples)
 
-
-def build_registry(sources: Iterable[AnySource], config: Callable[[], MetricsConfig]) -> CollectorRegistry:
+def build_registry(sources: Iterable[MetricSource], config: Callable[[], MetricsConfig]) -> CollectorRegistry:
     """Register sources with the library."""
     registry = CollectorRegistry()
     registry.register(SourceCollector(sources, config))
     return registry
 
 
-def _family(metric: Metric, samples: Iterable[tuple[tuple[str, ...], float | None]]) -> Family:
+def _family(metric: Metric, samples: Iterable[tuple[tuple[str, ...], float]]) -> Family:
     kind = GaugeMetricFamily if metric.kind is MetricType.GAUGE else CounterMetricFamily
     family = kind(metric.name, metric.help, labels=metric.labels)
     for labels, value in samples:
-        if value is not None:
-            family.add_metric(labels, value)
+        family.add_metric(labels, value)
     return family
 
 
-def _summary_family(source: SummarySource) -> Family:
-    metric = source.metric
+def _summary_family(metric: Metric, summaries: Iterable[tuple[Labels, Summary]]) -> Family:
     family = SummaryMetricFamily(metric.name, metric.help, labels=metric.labels)
-    for labels, summary in source.summaries():
+    for labels, summary in summaries:
         for quantile, value in summary.quantiles:
             names = dict(zip((*metric.labels, "quantile"), (*labels, quantile), strict=True))
             family.add_sample(metric.name, names, value)
@@ -79,3 +67,9 @@ def _histogram_family(metric: Metric, histograms: Iterable[tuple[tuple[str, ...]
         buckets = [(bound, float(count)) for bound, count in cumulative_buckets(histogram)]
         family.add_metric(labels, buckets=buckets, sum_value=histogram.total)
     return family
+
+
+_FAMILY_BUILDERS: dict[MetricType, Callable[..., Family]] = {
+    MetricType.HISTOGRAM: _histogram_family,
+    MetricType.SUMMARY: _summary_family,
+}

@@ -1,285 +1,205 @@
-"""Collectors for requests, connections, fetch sessions, quotas, client telemetry and scrapes.
-
-Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
-and one value per metric.
-
-The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
-the scrape may pause so that the event loop can serve clients.
-"""
+"""Metrics of connections, delayed requests, fetch and share sessions, quotas and client telemetry."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, TypeVar
 
-from odradek.broker.api.fetch.sessions import FetchSessionCache
-from odradek.broker.api.telemetry.store import ClientMetricsStore
-from odradek.broker.monitoring.collectors.quantiles import QUANTILES, WindowedQuantiles
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.metrics.catalog import custom, jmx
-from odradek.broker.monitoring.metrics.sources import (
-    AnySource,
-    HistogramSource,
-    Labels,
-    MetricSource,
-    Sample,
-    Summary,
-    SummarySource,
-    TableRow,
-    TableSource,
-    histogram_source,
-    scalar_source,
-)
-from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.monitoring.metrics.table import MetricSet, Rows, label_items
 from odradek.broker.network.stats import count_connections_by_listener, count_pending_requests, measure_buffer_usage
-from odradek.broker.quota.clients import ClientQuotas
-from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.manager import QuotaSensor
-from odradek.broker.runtime.instruments import BrokerStats, Histogram, RequestStats, ScrapeStats, ShareStats
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.errors import ErrorCode
+
+Result = TypeVar("Result")
 
 MAX_QUOTA_SERIES = 200
 """Maximum number of series per quota type. Clients choose their own ids, so there is no natural limit."""
-
-_EMPTY_HISTOGRAM = Histogram()
-_ZERO_SUMMARY = Summary(tuple((quantile, 0) for quantile in QUANTILES), 0, 0)
 API_KEYS_BY_PURGATORY = {"Fetch": ApiKey.FETCH, "Produce": ApiKey.PRODUCE, "DeleteRecords": ApiKey.DELETE_RECORDS}
+_ACKNOWLEDGE_TYPES = ("gap", "accept", "release", "reject", "renew")
+
+METRICS = MetricSet[MonitoredComponents]()
 
 
-def client_sources(components: MonitoredComponents) -> Iterator[AnySource]:
-    """Yield the sources for connection, scrape, fetch session, quota and client telemetry metrics."""
-    yield from _connection_sources(components.socket_server)
-    yield from _limit_sources(components.stats.limits)
-    yield from _scrape_sources(components.stats.scrapes)
-    yield from _fetch_session_sources(components.fetch_sessions)
-    yield from _share_sources(components.stats.share)
-    yield from _quota_sources(components.client_quotas, components.connection_quotas)
-    yield from _telemetry_sources(components.client_metrics)
+def _finish_scan(scan: Iterable[Result | None], get_counts: Callable[[Result], Iterable[tuple[str, int]]]) -> Rows[int]:
+    """Yield the pauses of a scan over the connections, and then the counts in its result."""
+    for result in scan:
+        yield from (None,) if result is None else label_items(get_counts(result))
 
 
-def _connection_sources(socket_server: SocketServer) -> Iterator[AnySource]:
-    def connection_count_samples() -> Iterable[Sample | None]:
-        for counts in count_connections_by_listener(socket_server):
-            if counts is None:
-                yield None
-            else:
-                yield from (((listener,), count) for listener, count in counts.items())
+socket_server = METRICS.scalars(lambda broker: broker.socket_server)
+socket_server.counter(
+    "kafka_server_socketservermetrics_connection_creation",
+    "Client connections accepted",
+    lambda server: server.accepted_count,
+)
 
-    def buffer_usage_rows() -> Iterable[TableRow | None]:
-        for totals in measure_buffer_usage(socket_server):
-            yield None if totals is None else ((), totals)
+connections = METRICS.table(
+    ("listener",),
+    lambda broker: _finish_scan(count_connections_by_listener(broker.socket_server), lambda counts: counts.items()),
+)
+connections.gauge("kafka_server_socketservermetrics_connection_count", "Open client connections")
+connections.gauge(
+    "kafka_server_socket_server_metrics_connection_count",
+    "Open client connections (the name used by Strimzi's exporter rules)",
+)
 
-    yield MetricSource(jmx.CONNECTIONS, connection_count_samples)
-    yield MetricSource(jmx.CONNECTIONS_STRIMZI, connection_count_samples)
-    yield scalar_source(jmx.CONNECTIONS_ACCEPTED, lambda: socket_server.accepted_count)
-    yield TableSource(
-        (custom.BUFFERED_REQUEST_BYTES, custom.RECEIVE_BUFFER_BYTES, custom.UNSENT_BYTES), buffer_usage_rows
-    )
+buffers = METRICS.table(
+    (), lambda broker: (None if usage is None else ((), usage) for usage in measure_buffer_usage(broker.socket_server))
+)
+buffers.gauge(
+    "odradek_network_received_bytes_held",
+    "Buffered bytes of requests that are incomplete or queued after a delayed request",
+    lambda usage: usage.received_bytes,
+)
+buffers.gauge(
+    "odradek_network_receive_buffer_bytes",
+    "Size of the buffers currently allocated for receiving large requests",
+    lambda usage: usage.large_frame_bytes,
+)
+buffers.gauge(
+    "odradek_network_unsent_bytes",
+    "Response bytes not yet written to sockets, including record data to be sent directly from segment files",
+    lambda usage: usage.unsent_bytes,
+)
 
+delayed_requests = METRICS.table(
+    ("request",),
+    lambda broker: _finish_scan(
+        count_pending_requests(broker.socket_server),
+        lambda counts: ((ApiKey(key).name.lower(), count) for key, count in counts.items()),
+    ),
+)
+delayed_requests.gauge("odradek_network_waiting_requests", "Requests currently waiting in purgatory")
 
-def _limit_sources(limits: ResourceLimits) -> Iterator[MetricSource]:
-    measured = [limit for limit in limits if limit is not limits.descriptors]
-    yield MetricSource(custom.LIMIT_USED, lambda: (((limit.name,), limit.used) for limit in measured))
-    yield MetricSource(custom.LIMIT_MAX, lambda: (((limit.name,), limit.maximum) for limit in measured))
-    yield MetricSource(custom.LIMIT_HITS, lambda: (((limit.name,), limit.hit_count) for limit in limits))
+purgatories = METRICS.table(
+    ("delayedOperation",),
+    lambda broker: _finish_scan(
+        count_pending_requests(broker.socket_server),
+        lambda counts: ((name, counts[key]) for name, key in API_KEYS_BY_PURGATORY.items()),
+    ),
+)
+purgatories.gauge("kafka_server_delayedoperationpurgatory_purgatorysize", "Delayed requests, by operation")
 
+# --- sessions ---
 
-def _scrape_sources(stats: ScrapeStats) -> Iterator[AnySource]:
-    yield histogram_source(custom.SCRAPE_SECONDS, stats.duration_seconds)
-    yield scalar_source(custom.SCRAPE_BUSY_SECONDS, lambda: stats.busy_ns / 1e9)
-    yield scalar_source(custom.SCRAPE_LONGEST_SLICE_SECONDS, lambda: stats.longest_time_slice_ns / 1e9)
+fetch_sessions = METRICS.scalars(lambda broker: broker.fetch_sessions)
+fetch_sessions.gauge("kafka_server_fetchsessioncache_numincrementalfetchsessions", "Incremental fetch sessions", len)
+fetch_sessions.gauge(
+    "kafka_server_fetchsessioncache_numincrementalfetchpartitionscached",
+    "Partitions in fetch sessions",
+    lambda sessions: sessions.partition_count,
+)
+fetch_sessions.counter(
+    "kafka_server_fetchsessioncache_incrementalfetchsessionevictions",
+    "Fetch sessions evicted",
+    lambda sessions: sessions.evicted_count,
+)
 
+share = METRICS.scalars(lambda broker: broker.stats.share)
+share.gauge("odradek_share_sessions", "Open share sessions", lambda stats: stats.session_count)
+share.gauge(
+    "odradek_share_partitions",
+    "Share-partitions that this broker has loaded as their leader",
+    lambda stats: stats.partition_count,
+)
+share.counter(
+    "odradek_share_delivered_records",
+    "Records acquired by share consumers, including redeliveries",
+    lambda stats: stats.acquired_records,
+)
+share.counter(
+    "odradek_share_redelivered_records",
+    "Records acquired with a delivery count above 1",
+    lambda stats: stats.redelivered_records,
+)
+share.counter(
+    "odradek_share_expired_locks", "Records whose acquisition lock has expired", lambda stats: stats.expired_locks
+)
+share.counter(
+    "odradek_share_undeliverable_records",
+    "Records archived because they reached the delivery count limit",
+    lambda stats: stats.undeliverable_records,
+)
 
-def _fetch_session_sources(sessions: FetchSessionCache) -> Iterator[MetricSource]:
-    yield scalar_source(jmx.FETCH_SESSIONS, lambda: len(sessions))
-    yield scalar_source(jmx.FETCH_SESSION_PARTITIONS, lambda: sessions.partition_count)
-    yield scalar_source(jmx.FETCH_SESSION_EVICTIONS, lambda: sessions.evicted_count)
+acknowledgements = METRICS.table(
+    ("type",), lambda broker: label_items(zip(_ACKNOWLEDGE_TYPES, broker.stats.share.acknowledged_records, strict=True))
+)
+acknowledgements.counter(
+    "odradek_share_acknowledged_records",
+    "Records acknowledged by share consumers, by type: gap, accept, release, reject or renew",
+)
 
-
-def _share_sources(stats: ShareStats) -> Iterator[MetricSource]:
-    types = ("gap",), ("accept",), ("release",), ("reject",), ("renew",)
-    yield scalar_source(custom.SHARE_SESSIONS, lambda: stats.session_count)
-    yield scalar_source(custom.SHARE_PARTITIONS, lambda: stats.partition_count)
-    yield scalar_source(custom.SHARE_DELIVERED_RECORDS, lambda: stats.acquired_records)
-    yield scalar_source(custom.SHARE_REDELIVERED_RECORDS, lambda: stats.redelivered_records)
-    yield MetricSource(custom.SHARE_ACKNOWLEDGED_RECORDS, lambda: zip(types, stats.acknowledged_records, strict=True))
-    yield scalar_source(custom.SHARE_EXPIRED_LOCKS, lambda: stats.expired_locks)
-    yield scalar_source(custom.SHARE_UNDELIVERABLE_RECORDS, lambda: stats.undeliverable_records)
-
-
-def _quota_sources(client_quotas: ClientQuotas, connection_quotas: ConnectionRateQuotas) -> Iterator[MetricSource]:
-
-    def samples_per_quota_key(extract: Callable[[QuotaSensor[Any], int], float]) -> Iterable[Sample]:
-        now_ms = client_quotas.now_ms()
-        for quota_manager in client_quotas.managers:
-            for quota_key, sensor in quota_manager.most_throttled(MAX_QUOTA_SERIES):
-                yield (quota_manager.name, quota_key.user, quota_key.client_id), extract(sensor, now_ms)
-
-    yield MetricSource(
-        custom.QUOTA_USAGE,
-        lambda: samples_per_quota_key(lambda sensor, now_ms: sensor.stat.metric_value(sensor.limit, now_ms)),
-    )
-    yield MetricSource(custom.QUOTA_LIMIT, lambda: samples_per_quota_key(lambda sensor, _: sensor.limit))
-    yield MetricSource(custom.QUOTA_THROTTLED, lambda: samples_per_quota_key(lambda sensor, _: sensor.throttled_count))
-    yield MetricSource(
-        custom.QUOTA_THROTTLE_SECONDS, lambda: samples_per_quota_key(lambda sensor, _: sensor.throttled_ms / 1000)
-    )
-    yield MetricSource(
-        custom.QUOTA_ENTITIES,
-        lambda: (((quota_manager.name,), quota_manager.sensor_count) for quota_manager in client_quotas.managers),
-    )
-    yield MetricSource(
-        custom.CONNECTION_THROTTLE_SECONDS,
-        lambda: ((labels, throttled_ms / 1000) for labels, throttled_ms in connection_quotas.throttled_ms.items()),
-    )
-
-
-def _telemetry_sources(store: ClientMetricsStore) -> Iterator[MetricSource]:
-    yield MetricSource(custom.CLIENT_METRIC, lambda: ((sample[:4], sample.value) for sample in store.samples()))
-    yield scalar_source(custom.CLIENT_METRICS_CLIENTS, lambda: len(store))
-    yield scalar_source(custom.CLIENT_METRICS_PUSHES, lambda: store.push_count)
-    yield scalar_source(custom.CLIENT_METRICS_DROPPED, lambda: store.dropped_count)
-
-
-def request_sources(
-    stats: BrokerStats, socket_server: SocketServer, monotonic_ns: Callable[[], int]
-) -> Iterator[AnySource]:
-    """Yield the sources for request metrics. APIs that have received no requests have no series."""
-
-    def active_apis() -> list[tuple[str, RequestStats]]:
-        return [
-            (api, api_stats)
-            for api, api_stats in stats.requests.items()
-            if api_stats.received_bytes or api_stats.errors
-        ]
-
-    def samples_per_api(extract: Callable[[RequestStats], int]) -> Iterable[Sample]:
-        return (((api,), extract(api_stats)) for api, api_stats in active_apis())
-
-    yield HistogramSource(
-        custom.REQUEST_SECONDS, lambda: (((api,), api_stats.latency) for api, api_stats in active_apis())
-    )
-    yield HistogramSource(
-        custom.REQUEST_WAIT_SECONDS,
-        lambda: (
-            ((api,), api_stats.delayed.wait_time) for api, api_stats in active_apis() if api_stats.delayed is not None
-        ),
-    )
-    yield MetricSource(custom.REQUEST_BYTES, lambda: samples_per_api(lambda api_stats: api_stats.received_bytes))
-    yield MetricSource(custom.REQUEST_FAILURES, lambda: samples_per_api(lambda api_stats: api_stats.failed_count))
-    yield MetricSource(custom.REQUEST_MALFORMED, lambda: samples_per_api(lambda api_stats: api_stats.malformed_count))
-    yield scalar_source(custom.REJECTED_FRAMES, lambda: stats.rejected_frames)
-    yield MetricSource(custom.RESPONSE_ERRORS, lambda: _error_samples(active_apis()))
-    yield MetricSource(custom.DELAYED_REQUESTS, lambda: _delayed_request_samples(socket_server))
-    yield from _jmx_request_sources(active_apis, socket_server, monotonic_ns)
+# --- quotas ---
 
 
-def _error_samples(active_apis: Iterable[tuple[str, RequestStats]]) -> Iterable[Sample]:
-    for api, api_stats in active_apis:
-        for code, count in tuple(api_stats.errors.items()):
-            yield (api, ErrorCode.for_code(code).name), count
+class _Quota(NamedTuple):
+    sensor: QuotaSensor[Any]
+    now_ms: int
 
 
-def _delayed_request_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
-    for counts in count_pending_requests(socket_server):
-        if counts is None:
-            yield None
-        else:
-            yield from (((ApiKey(key).name.lower(),), count) for key, count in counts.items())
+def _list_quotas(broker: MonitoredComponents) -> Rows[_Quota]:
+    now_ms = broker.client_quotas.now_ms()
+    for manager in broker.client_quotas.managers:
+        for key, sensor in manager.most_throttled(MAX_QUOTA_SERIES):
+            yield (manager.name, key.user, key.client_id), _Quota(sensor, now_ms)
 
 
-# --- JMX-compatible request metrics ---
+quotas = METRICS.table(("kind", "user", "client_id"), _list_quotas)
+quotas.gauge(
+    "odradek_quota_level",
+    "Current usage of the quota: bytes per second for produce and fetch quotas, and percent of broker time for "
+    "request quotas. For controller mutation quotas, the number of partition mutations still allowed. Limited to the "
+    "200 most throttled entities per quota type",
+    lambda quota: quota.sensor.stat.metric_value(quota.sensor.limit, quota.now_ms),
+)
+quotas.gauge("odradek_quota_limit", "Quota that applies to the user and client id", lambda quota: quota.sensor.limit)
+quotas.counter("odradek_quota_throttled", "Requests throttled by the quota", lambda quota: quota.sensor.throttled_count)
+quotas.counter(
+    "odradek_quota_throttle_seconds",
+    "Total throttle time imposed by the quota",
+    lambda quota: quota.sensor.throttled_ms / 1000,
+)
 
+quota_types = METRICS.table(
+    ("kind",), lambda broker: [((manager.name,), manager) for manager in broker.client_quotas.managers]
+)
+quota_types.gauge(
+    "odradek_quota_uses",
+    "Users, client ids and (user, client id) pairs whose quota usage is tracked",
+    lambda manager: manager.sensor_count,
+)
 
-def jmx_request_name(api: str) -> str:
-    """Convert an API name to the spelling in Kafka's MBeans, e.g. OffsetCommit."""
-    return "".join(word.capitalize() for word in api.split("_"))
+connection_quotas = METRICS.table(
+    ("listener", "cause"), lambda broker: list(broker.connection_quotas.throttled_ms.items())
+)
+connection_quotas.counter(
+    "odradek_connection_throttle_seconds",
+    "Total time that new connections were throttled; the cause label shows which connection rate limit was exceeded",
+    lambda throttled_ms: throttled_ms / 1000,
+)
 
+# --- client telemetry ---
 
-def _jmx_request_sources(
-    active_apis: Callable[[], list[tuple[str, RequestStats]]],
-    socket_server: SocketServer,
-    monotonic_ns: Callable[[], int],
-) -> Iterator[AnySource]:
-    def labeled_stats() -> Iterator[tuple[Labels, str, RequestStats]]:
-        for api, api_stats in active_apis():
-            yield (jmx_request_name(api),), api, api_stats
-            if api == "fetch":
-                yield ("FetchConsumer",), api, api_stats
+client_metrics = METRICS.table(
+    ("client_instance_id", "client_id", "metric", "attributes"),
+    lambda broker: ((sample[:4], sample) for sample in tuple(broker.client_metrics.samples())),
+)
+client_metrics.gauge(
+    "odradek_client_metric",
+    "Latest value of a metric pushed by a client (KIP-714); if the client pushes deltas, their running total. "
+    "Limited to "
+    "2,000 series",
+    lambda sample: sample.value,
+)
 
-    def jmx_error_samples() -> Iterable[Sample]:
-        for labels, api, api_stats in labeled_stats():
-            yield from (((*labels, code), count) for (_, code), count in _error_samples([(api, api_stats)]))
-
-    def zero_summaries() -> Iterable[tuple[Labels, Summary]]:
-        """Report a queue time of 0 for every request. Odradek does not have Kafka's request and response queues."""
-        return (
-            (labels, _ZERO_SUMMARY._replace(observation_count=api_stats.latency.count))
-            for labels, _, api_stats in labeled_stats()
-        )
-
-    def summary_reader(
-        get_histograms: Callable[[RequestStats], tuple[Histogram, ...]],
-    ) -> Callable[[], Iterable[tuple[Labels, Summary]]]:
-        windows: dict[Labels, WindowedQuantiles] = {}
-
-        def summaries() -> Iterable[tuple[Labels, Summary]]:
-            now_ns = monotonic_ns()
-            for labels, _, api_stats in labeled_stats():
-                window = windows.setdefault(labels, WindowedQuantiles())
-                yield labels, window.summarize(now_ns, *get_histograms(api_stats))
-
-        return summaries
-
-    yield MetricSource(
-        jmx.REQUESTS, lambda: ((labels, api_stats.latency.count) for labels, _, api_stats in labeled_stats())
-    )
-    yield MetricSource(jmx.ERRORS, jmx_error_samples)
-    yield SummarySource(jmx.TOTAL_TIME, summary_reader(lambda api_stats: (api_stats.latency,)))
-    yield SummarySource(jmx.LOCAL_TIME, summary_reader(_local_time_histograms))
-    yield SummarySource(jmx.REMOTE_TIME, summary_reader(_remote_time_histograms))
-    yield SummarySource(jmx.REQUEST_QUEUE_TIME, zero_summaries)
-    yield SummarySource(jmx.RESPONSE_QUEUE_TIME, zero_summaries)
-    yield scalar_source(jmx.REQUEST_QUEUE_SIZE, lambda: 0)
-    yield scalar_source(jmx.RESPONSE_QUEUE_SIZE, lambda: 0)
-    yield MetricSource(jmx.PURGATORY_SIZE, lambda: _purgatory_samples(socket_server))
-
-
-def _purgatory_samples(socket_server: SocketServer) -> Iterable[Sample | None]:
-    for counts in count_pending_requests(socket_server):
-        if counts is None:
-            yield None
-        else:
-            yield from (((name,), counts[key]) for name, key in API_KEYS_BY_PURGATORY.items())
-
-
-def _local_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
-    """Return the histogram for Kafka's LocalTimeMs, the processing time without time spent in purgatory.
-
-    The result is the latency histogram, with the total time of each delayed request replaced by its local time.
-    """
-    if api_stats.delayed is None:
-        return (api_stats.latency,)
-    local_time = Histogram()
-    local_time.counts = [
-        request_count - delayed_count + local_count
-        for request_count, delayed_count, local_count in zip(
-            api_stats.latency.counts,
-            api_stats.delayed.total_time.counts,
-            api_stats.delayed.local_time.counts,
-            strict=True,
-        )
-    ]
-    local_time.total = api_stats.latency.total - api_stats.delayed.wait_time.total
-    return (local_time,)
-
-
-def _remote_time_histograms(api_stats: RequestStats) -> tuple[Histogram, ...]:
-    """Return the histograms for Kafka's RemoteTimeMs: purgatory wait times, and the latencies of all requests.
-
-    The second histogram supplies only the request count, so that requests that never waited count as zero.
-    """
-    return (_EMPTY_HISTOGRAM if api_stats.delayed is None else api_stats.delayed.wait_time, api_stats.latency)
+telemetry = METRICS.scalars(lambda broker: broker.client_metrics)
+telemetry.gauge("odradek_client_metrics_clients", "Clients with stored telemetry", len)
+telemetry.counter(
+    "odradek_client_metrics_pushes", "Telemetry pushes received from clients", lambda store: store.push_count
+)
+telemetry.counter(
+    "odradek_client_metrics_dropped",
+    "Client telemetry data points dropped because a limit was reached",
+    lambda store: store.dropped_count,
+)

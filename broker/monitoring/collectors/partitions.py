@@ -1,148 +1,271 @@
-"""Collectors for topic traffic, partition and log state, and scheduled delivery.
+"""Metrics of topic traffic, partition and log state, and scheduled delivery.
 
 Scheduled delivery (`delivery.mode=scheduled`) is an Odradek extension that hides a record from consumers until the time
 in its timestamp. The delivery watermark is the first offset that is still hidden.
-
-Each function named `*_sources` yields metric sources, which pair a metric definition with a callback that reads its
-current value on every scrape. A `TableSource` reads several metrics together: each of its rows holds the label values
-and one value per metric.
-
-The generators here may yield None in place of a sample. It is not exported; it marks a point in a long scan at which
-the scrape may pause so that the event loop can serve clients.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
-from odradek.broker.monitoring.metrics.catalog import custom, jmx
-from odradek.broker.monitoring.metrics.sources import AnySource, TableRow, TableSource, histogram_source, scalar_source
-from odradek.broker.partition.delivery import DeliveryScheduler
-from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.metrics.table import ALL_TOPICS_NOTE, PARTITION_LABELS, MetricSet, Rows
 from odradek.broker.partition.partition import Partition
-from odradek.broker.partition.topic_stats import BrokerTopicStats
-from odradek.broker.runtime.instruments import DeliveryStats, TopicStats
+from odradek.broker.runtime.instruments import TopicStats
 from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
+from odradek.storage.delivery.watermark import DeliveryTracker
+
+METRICS = MetricSet[MonitoredComponents]()
+
+hosted = METRICS.scalars(lambda broker: broker.partitions)
+hosted.gauge("kafka_server_replicamanager_partitioncount", "Partitions hosted on this broker", len)
+hosted.gauge(
+    "kafka_server_replicamanager_offlinereplicacount",
+    "Partitions whose log directory has failed",
+    lambda partitions: partitions.offline_count,
+)
+
+logs = METRICS.table(
+    PARTITION_LABELS,
+    lambda broker: (
+        ((partition.tp.topic, str(partition.tp.partition)), partition.log) for partition in tuple(broker.partitions)
+    ),
+)
+logs.gauge("kafka_log_log_size", "Total size of the log segments in bytes", lambda log: log.size_bytes)
+logs.gauge("kafka_log_log_numlogsegments", "Number of log segments", lambda log: log.segment_count)
+logs.gauge("kafka_log_log_logstartoffset", "First readable offset", lambda log: log.log_start_offset)
+logs.gauge("kafka_log_log_logendoffset", "Next offset to be written", lambda log: log.log_end_offset)
+
+# --- traffic ---
 
 
-def delivery_sources(
-    partitions: PartitionManager, scheduler: DeliveryScheduler, stats: DeliveryStats
-) -> Iterator[AnySource]:
-    """Yield the sources for delivery watermarks and lateness: how long batches stayed hidden after they were due."""
-    yield TableSource(
-        (custom.DELIVERY_WATERMARK, custom.DELIVERY_PENDING_RECORDS, custom.DELIVERY_NEXT_DUE_TIMESTAMP),
-        lambda: _delivery_rows(partitions),
+def _list_topics(broker: MonitoredComponents) -> Rows[TopicStats]:
+    traffic = broker.partitions.topic_stats
+    yield (), traffic.total()
+    for topic, stats in tuple(traffic.topics.items()):
+        yield (topic,), stats
+
+
+topics = METRICS.table(("topic",), _list_topics)
+topics.counter(
+    "kafka_server_brokertopicmetrics_bytesin",
+    "Bytes appended, by topic" + ALL_TOPICS_NOTE,
+    lambda stats: stats.bytes_in,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_messagesin",
+    "Records appended, by topic" + ALL_TOPICS_NOTE,
+    lambda stats: stats.messages_in,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_bytesout",
+    "Bytes of fetched records, by topic" + ALL_TOPICS_NOTE,
+    lambda stats: stats.bytes_out,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_bytesrejected",
+    "Bytes rejected for exceeding max.message.bytes, by topic" + ALL_TOPICS_NOTE,
+    lambda stats: stats.bytes_rejected,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_totalproducerequests",
+    "Produce requests, counted once per partition" + ALL_TOPICS_NOTE,
+    lambda stats: stats.produce_requests,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_failedproducerequests",
+    "Failed produce requests, excluding expected errors as in Kafka (unknown partition, not leader, record too "
+    "large, corrupt record, offline log directory)" + ALL_TOPICS_NOTE,
+    lambda stats: stats.failed_produce_requests,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_totalfetchrequests",
+    "Completed fetch requests, counted once per partition" + ALL_TOPICS_NOTE,
+    lambda stats: stats.fetch_requests,
+)
+topics.counter(
+    "kafka_server_brokertopicmetrics_failedfetchrequests",
+    "Failed fetch requests, excluding expected errors as in Kafka (unknown partition, not leader, leader epoch "
+    "mismatch, offset out of range, offline log directory)" + ALL_TOPICS_NOTE,
+    lambda stats: stats.failed_fetch_requests,
+)
+
+_NO_CONVERSIONS_HELP = "Always 0: legacy message formats are rejected, not converted"
+invalid_records = METRICS.scalars(lambda broker: broker.partitions.topic_stats.invalid_records)
+invalid_records.counter(
+    "kafka_server_brokertopicmetrics_invalidmagicnumberrecords",
+    "Batches rejected for using a legacy message format",
+    lambda counts: counts.wrong_magic,
+)
+invalid_records.counter(
+    "kafka_server_brokertopicmetrics_invalidmessagecrcrecords",
+    "Batches rejected for a CRC mismatch",
+    lambda counts: counts.wrong_checksum,
+)
+invalid_records.counter(
+    "kafka_server_brokertopicmetrics_invalidoffsetorsequencerecords",
+    "Batches rejected for inconsistent offsets, sequence numbers or record count",
+    lambda counts: counts.wrong_offsets,
+)
+invalid_records.counter(
+    "kafka_server_brokertopicmetrics_nokeycompactedtopicrecords",
+    "Records without a key rejected by a compacted topic",
+    lambda counts: counts.missing_key,
+)
+invalid_records.counter("kafka_server_brokertopicmetrics_producemessageconversions", _NO_CONVERSIONS_HELP, lambda _: 0)
+invalid_records.counter("kafka_server_brokertopicmetrics_fetchmessageconversions", _NO_CONVERSIONS_HELP, lambda _: 0)
+
+# --- replication ---
+
+
+class _Leader(NamedTuple):
+    """A partition that this broker leads."""
+
+    partition: Partition
+    replica_count: int
+    isr_size: int
+    is_under_replicated: bool
+    is_under_min_isr: bool
+    is_at_min_isr: bool
+
+
+def _describe_leader(broker: MonitoredComponents, partition: Partition) -> _Leader:
+    replica_count, isr_size = partition.replica_count, len(partition.isr)
+    min_isr = partition.effective_min_isr if broker.cluster is None else 0  # a cluster ignores min.insync.replicas
+    return _Leader(
+        partition, replica_count, isr_size, isr_size < replica_count, isr_size < min_isr, isr_size == min_isr
     )
-    yield histogram_source(custom.DELIVERY_LATENESS, stats.lateness)
-    yield scalar_source(custom.DELIVERY_WAKEUPS, lambda: stats.wakeups)
-    yield scalar_source(custom.DELIVERY_CLOCK_UNCERTAINTY, lambda: scheduler.uncertainty_ms / 1000)
 
 
-def _delivery_rows(partitions: PartitionManager) -> Iterable[TableRow | None]:
-    for position, partition in enumerate(tuple(partitions)):
+def _list_leaders(broker: MonitoredComponents) -> Rows[_Leader]:
+    for partition in tuple(broker.partitions):
+        if partition.is_leader:
+            yield (partition.tp.topic, str(partition.tp.partition)), _describe_leader(broker, partition)
+
+
+leaders = METRICS.table(PARTITION_LABELS, _list_leaders)
+leaders.gauge("kafka_cluster_partition_replicascount", "Number of replicas", lambda leader: leader.replica_count)
+leaders.gauge(
+    "kafka_cluster_partition_insyncreplicascount", "Number of in-sync replicas", lambda leader: leader.isr_size
+)
+leaders.gauge(
+    "kafka_cluster_partition_underreplicated",
+    "1 if the partition is under-replicated, otherwise 0",
+    lambda leader: int(leader.is_under_replicated),
+)
+leaders.gauge(
+    "kafka_cluster_partition_underminisr",
+    "1 if the ISR is smaller than min.insync.replicas, otherwise 0",
+    lambda leader: int(leader.is_under_min_isr),
+)
+leaders.gauge(
+    "kafka_cluster_partition_atminisr",
+    "1 if the ISR size equals min.insync.replicas, otherwise 0",
+    lambda leader: int(leader.is_at_min_isr),
+)
+leaders.gauge(
+    "kafka_cluster_partition_laststableoffsetlag",
+    "High watermark minus last stable offset",
+    lambda leader: (offsets := leader.partition.log.offsets).high_watermark - offsets.last_stable_offset,
+)
+
+
+class _LeaderCounts(NamedTuple):
+    total: int
+    under_replicated: int
+    under_min_isr: int
+    at_min_isr: int
+
+
+def _count_leaders(broker: MonitoredComponents) -> Rows[_LeaderCounts]:
+    total = under_replicated = under_min_isr = at_min_isr = 0
+    for position, partition in enumerate(tuple(broker.partitions)):
         if not position % ITEMS_PER_YIELD:
             yield None
-        delivery = partition.delivery
-        if delivery is not None:
-            (topic, index), due_ms = partition.tp, delivery.due_ms
-            due_seconds = None if due_ms is None else due_ms / 1000
-            yield (topic, str(index)), (delivery.watermark, delivery.unreleased_offset_count, due_seconds)
-
-
-def partition_sources(partitions: PartitionManager, *, has_min_isr: bool) -> Iterator[AnySource]:
-    """Yield the sources for topic and partition metrics. `has_min_isr` is false in a cluster, which ignores it."""
-    yield scalar_source(jmx.PARTITIONS, lambda: len(partitions))
-    yield TableSource(
-        (
-            jmx.LEADERS,
-            jmx.UNDER_REPLICATED_PARTITIONS,
-            jmx.UNDER_MIN_ISR_PARTITIONS,
-            jmx.AT_MIN_ISR_PARTITIONS,
-        ),
-        lambda: _count_leader_partitions(partitions, has_min_isr),
-    )
-    yield scalar_source(jmx.OFFLINE_REPLICAS, lambda: partitions.offline_count)
-    yield from _topic_traffic_sources(partitions.topic_stats)
-    yield TableSource(
-        (jmx.LOG_SIZE, jmx.LOG_SEGMENTS, jmx.LOG_START_OFFSET, jmx.LOG_END_OFFSET), lambda: _log_rows(partitions)
-    )
-    yield TableSource(
-        (
-            *(jmx.REPLICAS, jmx.IN_SYNC_REPLICAS, jmx.UNDER_REPLICATED, jmx.UNDER_MIN_ISR, jmx.AT_MIN_ISR),
-            jmx.LAST_STABLE_OFFSET_LAG,
-        ),
-        lambda: _replica_rows(partitions, has_min_isr),
-    )
-
-
-def _topic_traffic_sources(traffic: BrokerTopicStats) -> Iterator[AnySource]:
-    invalid_record_counts = traffic.invalid_records
-    yield TableSource(
-        (
-            *(jmx.BYTES_IN, jmx.MESSAGES_IN, jmx.BYTES_OUT, jmx.BYTES_REJECTED),
-            *(jmx.PRODUCE_REQUESTS, jmx.FAILED_PRODUCE_REQUESTS, jmx.FETCH_REQUESTS, jmx.FAILED_FETCH_REQUESTS),
-        ),
-        lambda: _topic_rows(traffic),
-    )
-    for metric in (
-        *(jmx.PRODUCE_CONVERSIONS, jmx.FETCH_CONVERSIONS, jmx.REPLICATION_BYTES_IN, jmx.REPLICATION_BYTES_OUT),
-    ):
-        yield scalar_source(metric, lambda: 0)
-    yield scalar_source(jmx.INVALID_MAGIC, lambda: invalid_record_counts.wrong_magic)
-    yield scalar_source(jmx.INVALID_CRC, lambda: invalid_record_counts.wrong_checksum)
-    yield scalar_source(jmx.INVALID_OFFSETS, lambda: invalid_record_counts.wrong_offsets)
-    yield scalar_source(jmx.MISSING_KEYS, lambda: invalid_record_counts.missing_key)
-
-
-def _topic_rows(traffic: BrokerTopicStats) -> Iterable[TableRow]:
-    yield (), _topic_values(traffic.total())
-    for topic, stats in tuple(traffic.topics.items()):
-        yield (topic,), _topic_values(stats)
-
-
-def _topic_values(stats: TopicStats) -> tuple[int, ...]:
-    return (
-        *(stats.bytes_in, stats.messages_in, stats.bytes_out, stats.bytes_rejected),
-        *(stats.produce_requests, stats.failed_produce_requests),
-        *(stats.fetch_requests, stats.failed_fetch_requests),
-    )
-
-
-def _log_rows(partitions: PartitionManager) -> Iterable[TableRow]:
-    for partition in tuple(partitions):
-        (topic, index), log = partition.tp, partition.log
-        yield (
-            (topic, str(index)),
-            (log.size_bytes, log.segment_count, log.log_start_offset, log.log_end_offset),
-        )
-
-
-def _replica_rows(partitions: PartitionManager, has_min_isr: bool) -> Iterable[TableRow]:
-    for partition in tuple(partitions):
         if partition.is_leader:
-            (topic, index), offsets = partition.tp, partition.log.offsets
-            yield (
-                (topic, str(index)),
-                (*_replica_values(partition, has_min_isr), offsets.high_watermark - offsets.last_stable_offset),
-            )
+            leader = _describe_leader(broker, partition)
+            total += 1
+            under_replicated += leader.is_under_replicated
+            under_min_isr += leader.is_under_min_isr
+            at_min_isr += leader.is_at_min_isr
+    yield (), _LeaderCounts(total, under_replicated, under_min_isr, at_min_isr)
 
 
-def _replica_values(partition: Partition, has_min_isr: bool) -> tuple[int, int, int, int, int]:
-    """Return the replica count, the ISR size and the under-replicated, under-min-ISR and at-min-ISR flags."""
-    replica_count, isr_size = partition.replica_count, len(partition.isr)
-    min_isr = partition.effective_min_isr if has_min_isr else 0
-    return replica_count, isr_size, int(isr_size < replica_count), int(isr_size < min_isr), int(isr_size == min_isr)
+leader_counts = METRICS.table((), _count_leaders)
+leader_counts.gauge(
+    "kafka_server_replicamanager_leadercount", "Partitions led by this broker", lambda counts: counts.total
+)
+leader_counts.gauge(
+    "kafka_server_replicamanager_underreplicatedpartitions",
+    "Under-replicated partitions led by this broker",
+    lambda counts: counts.under_replicated,
+)
+leader_counts.gauge(
+    "kafka_server_replicamanager_underminisrpartitioncount",
+    "Partitions led by this broker whose ISR is smaller than min.insync.replicas",
+    lambda counts: counts.under_min_isr,
+)
+leader_counts.gauge(
+    "kafka_server_replicamanager_atminisrpartitioncount",
+    "Partitions led by this broker whose ISR size equals min.insync.replicas",
+    lambda counts: counts.at_min_isr,
+)
+
+_SINGLE_BROKER_HELP = "Always 0: not applicable to a single broker"
+replication = METRICS.scalars(lambda broker: broker)
+replication.counter(
+    "kafka_server_brokertopicmetrics_replicationbytesin", "Always 0: a single broker does not replicate", lambda _: 0
+)
+replication.counter(
+    "kafka_server_brokertopicmetrics_replicationbytesout", "Always 0: a single broker does not replicate", lambda _: 0
+)
+replication.counter("kafka_controller_controllerstats_uncleanleaderelections", _SINGLE_BROKER_HELP, lambda _: 0)
+replication.counter("kafka_server_replicamanager_isrshrinks", _SINGLE_BROKER_HELP, lambda _: 0)
+replication.counter("kafka_server_replicamanager_isrexpands", _SINGLE_BROKER_HELP, lambda _: 0)
+replication.counter("kafka_server_replicamanager_failedisrupdates", _SINGLE_BROKER_HELP, lambda _: 0)
+replication.gauge("kafka_server_replicamanager_reassigningpartitions", _SINGLE_BROKER_HELP, lambda _: 0)
+
+# --- scheduled delivery ---
 
 
-def _count_leader_partitions(partitions: PartitionManager, has_min_isr: bool) -> Iterable[TableRow | None]:
-    leader_count = under_replicated_count = under_min_isr_count = at_min_isr_count = 0
-    for index, partition in enumerate(tuple(partitions)):
-        if not index % ITEMS_PER_YIELD:
+def _list_scheduled_partitions(broker: MonitoredComponents) -> Rows[DeliveryTracker]:
+    for position, partition in enumerate(tuple(broker.partitions)):
+        if not position % ITEMS_PER_YIELD:
             yield None
-        if partition.is_leader:
-            _, _, is_under_replicated, is_under_min_isr, is_at_min_isr = _replica_values(partition, has_min_isr)
-            leader_count += 1
-            under_replicated_count += is_under_replicated
-            under_min_isr_count += is_under_min_isr
-            at_min_isr_count += is_at_min_isr
-    yield (), (leader_count, under_replicated_count, under_min_isr_count, at_min_isr_count)
+        if partition.delivery is not None:
+            yield (partition.tp.topic, str(partition.tp.partition)), partition.delivery
+
+
+scheduled = METRICS.table(PARTITION_LABELS, _list_scheduled_partitions)
+scheduled.gauge(
+    "odradek_delivery_watermark",
+    "First offset that scheduled delivery still hides from consumers, or the log end offset if there is none",
+    lambda delivery: delivery.watermark,
+)
+scheduled.gauge(
+    "odradek_delivery_pending_records",
+    "Number of offsets between the delivery watermark and the log end offset of a partition with scheduled delivery",
+    lambda delivery: delivery.unreleased_offset_count,
+)
+scheduled.gauge(
+    "odradek_delivery_next_timestamp_seconds",
+    "Unix time at which the delivery watermark is next due to advance; absent if unknown or nothing is pending",
+    lambda delivery: None if delivery.due_ms is None else delivery.due_ms / 1000,
+)
+
+scheduler = METRICS.scalars(lambda broker: broker)
+scheduler.histogram(
+    "odradek_delivery_activation_lateness_seconds",
+    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch was released",
+    lambda broker: broker.stats.deliveries.lateness,
+)
+scheduler.counter(
+    "odradek_delivery_scheduler_wakeups",
+    "Runs of the delivery scheduler",
+    lambda broker: broker.stats.deliveries.wakeups,
+)
+scheduler.gauge(
+    "odradek_delivery_clock_uncertainty_seconds",
+    "Safety margin for clock error that is added to every delivery time (odradek.log.delivery.clock.uncertainty.ms)",
+    lambda broker: broker.delivery_scheduler.uncertainty_ms / 1000,
+)

@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-from odradek.broker.monitoring.metrics.sources import Summary
+from odradek.broker.monitoring.metrics.table import Summary
 from odradek.broker.runtime.instruments import Histogram
 
 QUANTILES = {"0.50": 0.5, "0.75": 0.75, "0.95": 0.95, "0.98": 0.98, "0.99": 0.99, "0.999": 0.999}

@@ -1,52 +1,65 @@
-"""The complete list of metric sources, in the order in which `/metrics` lists them."""
+"""Selects the metrics that a broker exports. The modules of optional features are imported only if they are enabled."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
-from odradek.broker.monitoring.collectors.coordinators import coordinator_sources, lag_sources
-from odradek.broker.monitoring.collectors.log_dirs import log_dir_sources
-from odradek.broker.monitoring.collectors.metadata import controller_sources, topic_sources
-from odradek.broker.monitoring.collectors.network import client_sources, request_sources
-from odradek.broker.monitoring.collectors.partitions import delivery_sources, partition_sources
-from odradek.broker.monitoring.collectors.process import console_action_source, process_sources
+from odradek.broker.monitoring.collectors import (
+    coordinators,
+    lag,
+    log_dirs,
+    metadata,
+    network,
+    partitions,
+    process,
+    requests,
+)
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.lag.monitor import LagMonitor
-from odradek.broker.monitoring.metrics.catalog import jmx
-from odradek.broker.monitoring.metrics.sources import AnySource, scalar_source
+from odradek.broker.monitoring.metrics.table import Metric, MetricSet, MetricSource
 
-_BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2}
-_STARTING, _SHUTTING_DOWN = 1, 6
+_BROKER_METRICS = (
+    process.METRICS,
+    network.METRICS,
+    partitions.METRICS,
+    log_dirs.METRICS,
+    coordinators.METRICS,
+    metadata.METRICS,
+)
 
 
-def broker_state(phase: str) -> int:
-    """Map a lifecycle phase to Kafka's numeric BrokerState."""
-    return _BROKER_STATE_BY_PHASE.get(phase, _SHUTTING_DOWN if phase.startswith("stop") else _STARTING)
+def broker_sources(broker: MonitoredComponents, lag_monitor: LagMonitor) -> Iterator[MetricSource]:
+    """Yield the sources of a broker's metrics, in the order in which `/metrics` lists them."""
+    for metrics in _BROKER_METRICS:
+        yield from metrics.bind(broker)
+    yield from requests.METRICS.bind(requests.RequestMetrics(broker.stats, broker.clock))
+    yield from lag.METRICS.bind(lag_monitor)
+    if broker.security is not None:
+        from odradek.broker.monitoring.collectors import security
+
+        yield from security.METRICS.bind(broker.security)
+        if broker.security.authorizer is not None:
+            yield from security.AUTHORIZER_METRICS.bind(broker.security)
+    if broker.remote is not None:
+        from odradek.broker.monitoring.collectors import remote
+
+        tier = remote.RemoteTier(broker.remote, broker.partitions, broker.clock)
+        yield from remote.METRICS.bind(tier)
+        if broker.remote.catalog is not None:
+            yield from remote.TIERING_METRICS.bind(tier)
+    if broker.cluster is not None:
+        from odradek.broker.monitoring.collectors import cluster
+
+        yield from cluster.PROCESS_METRICS.bind(broker)
+        yield from cluster.METRICS.bind(broker.cluster)
 
 
-def broker_sources(components: MonitoredComponents, lag_monitor: LagMonitor) -> Iterator[AnySource]:
-    """Yield the sources for all metrics in the catalog."""
-    yield scalar_source(jmx.BROKER_STATE, lambda: broker_state(components.lifecycle.current_phase))
-    yield from request_sources(components.stats, components.socket_server, components.clock.monotonic_ns)
-    yield from client_sources(components)
-    yield from partition_sources(components.partitions, has_min_isr=components.cluster is None)
-    yield from delivery_sources(components.partitions, components.delivery_scheduler, components.stats.deliveries)
-    yield from log_dir_sources(components)
-    yield from coordinator_sources(components.get_coordinators)
-    yield from topic_sources(components)
-    yield from lag_sources(lag_monitor)
-    yield from controller_sources(components)
-    yield from process_sources(components.loop_monitor, components.durability)
-    yield console_action_source(components.audit)
-    if components.security is not None:
-        from odradek.broker.monitoring.collectors.security import security_sources
+def list_metrics() -> tuple[Metric, ...]:
+    """Return all metrics, including those of optional features. The reference docs and tests are derived from them."""
+    from odradek.broker.monitoring.collectors import cluster, remote, security
 
-        yield from security_sources(components.security)
-    if components.remote is not None:
-        from odradek.broker.monitoring.collectors.remote import remote_sources
-
-        yield from remote_sources(components.remote, components.partitions, components.clock)
-    if components.cluster is not None:
-        from odradek.broker.monitoring.collectors.cluster import cluster_sources
-
-        yield from cluster_sources(components.cluster, components.restart_count)
+    modules = (process, network, partitions, log_dirs, coordinators, metadata, requests, lag, security, remote, cluster)
+    return tuple(
+        chain(*(value for module in modules for value in vars(module).values() if isinstance(value, MetricSet)))
+    )

@@ -1,1 +1,1 @@
-"""The metrics catalog and its Prometheus exposition."""
+"""The types that declare metrics, and their Prometheus exposition."""

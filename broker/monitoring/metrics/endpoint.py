@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.monitoring.metrics.exposition import render_exposition
-from odradek.broker.monitoring.metrics.sources import AnySource
+from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import ScrapeStats
 from odradek.broker.runtime.scheduler import TIME_SLICE_NS
@@ -54,7 +54,7 @@ class MetricsEndpoint:
 
     def __init__(
         self,
-        sources: Iterable[AnySource],
+        sources: Iterable[MetricSource],
         get_config: Callable[[], MetricsConfig],
         run_in_executor: RunInExecutor,
         monotonic_ns: Callable[[], int],

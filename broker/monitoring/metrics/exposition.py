@@ -3,8 +3,6 @@
 prometheus_client is not used here because it first builds an object per sample, which takes ten times as long and
 cannot be interrupted. A test checks that this module's output is equivalent to the library's. The text is produced in
 small chunks so that the caller can yield to the event loop between them.
-
-A table (`TableSource`) is several metrics that share labels, with one column per metric and one row per label set.
 """
 
 from __future__ import annotations
@@ -12,18 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import chain
+from typing import Any
 
-from odradek.broker.monitoring.metrics.catalog.definition import Metric
-from odradek.broker.monitoring.metrics.sources import (
-    AnySource,
-    HistogramSource,
-    Labels,
-    MetricSource,
-    SummarySource,
-    TableRow,
-    TableSource,
-    is_enabled,
-)
+from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource, MetricType, Rows, Summary
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 
@@ -31,21 +21,14 @@ MAX_LABEL_LENGTH = 256
 """Longer values, such as ids chosen by clients, are truncated. A hash keeps their series distinct."""
 LINES_PER_CHUNK = 64
 """Rendering this many lines takes about 0.1 ms."""
+_DISTRIBUTIONS = (MetricType.HISTOGRAM, MetricType.SUMMARY)
 
 
-def render_exposition(sources: Iterable[AnySource], config: MetricsConfig, *, is_openmetrics: bool) -> Iterator[str]:
+def render_exposition(sources: Iterable[MetricSource], config: MetricsConfig, *, is_openmetrics: bool) -> Iterator[str]:
     """Yield the enabled metrics as text chunks, some of them empty. Omits the OpenMetrics EOF marker."""
     for source in sources:
-        if isinstance(source, TableSource):
-            yield from _render_table(source, config, is_openmetrics)
-        elif is_enabled(source.metric, config):
-            yield _render_header(source.metric, is_openmetrics)
-            if isinstance(source, MetricSource):
-                yield from _render_samples(source)
-            elif isinstance(source, SummarySource):
-                yield from _render_summaries(source)
-            else:
-                yield from _render_histograms(source)
+        if metrics := [metric for metric in source.metrics if metric.is_enabled(config)]:
+            yield from _render_table(metrics, source.rows(), is_openmetrics)
 
 
 def format_value(value: float) -> str:
@@ -89,94 +72,54 @@ class _EscapeCache(dict[str, str]):
         return escaped
 
 
-def _render_samples(source: MetricSource) -> Iterator[str]:
-    name, template, escape_cache = source.metric.exported_name, _label_template(source.metric.labels), _EscapeCache()
-    lines: list[str] = []
-    for sample in source.samples():
-        if sample is not None:
-            labels, value = sample
-            lines.append(f"{name}{_format_labels(template, labels, escape_cache)} {format_value(value)}\n")
-        if sample is None or len(lines) == LINES_PER_CHUNK:
-            yield "".join(lines)
-            lines.clear()
-    yield "".join(lines)
-
-
-def _render_table(table: TableSource, config: MetricsConfig, is_openmetrics: bool) -> Iterator[str]:
+def _render_table(metrics: list[Metric], rows: Rows[Any], is_openmetrics: bool) -> Iterator[str]:
     """Read the rows once and render each metric as one contiguous block, as both formats require."""
-    enabled_indexes = [index for index, metric in enumerate(table.metrics) if is_enabled(metric, config)]
-    if not enabled_indexes:
-        return
-    template, escape_cache = _label_template(table.metrics[0].labels), _EscapeCache()
-    columns: list[tuple[int, str, list[str]]] = [
-        (index, table.metrics[index].exported_name, []) for index in enabled_indexes
+    template, escape_cache = _label_template(metrics[0].labels), _EscapeCache()
+    columns: list[tuple[Metric, list[str]]] = [(metric, []) for metric in metrics]
+    has_distributions = any(metric.kind in _DISTRIBUTIONS for metric in metrics)
+    rows_per_chunk = 1 if has_distributions else max(1, LINES_PER_CHUNK // len(metrics))
+    labeled_items: list[tuple[str, Any]] = []
+    for row in chain(rows, [None]):
+        if row is not None:
+            labeled_items.append((_format_labels(template, row[0], escape_cache), row[1]))
+        if row is None or len(labeled_items) == rows_per_chunk:
+            for metric, lines in columns if labeled_items else ():
+                lines += _render_lines(metric, labeled_items)
+            labeled_items.clear()
+            yield ""
+    for metric, lines in columns:
+        yield _render_header(metric, is_openmetrics)
+        for start in range(0, len(lines), 10 * LINES_PER_CHUNK):
+            yield "".join(lines[start : start + 10 * LINES_PER_CHUNK])
+
+
+def _render_lines(metric: Metric, labeled_items: list[tuple[str, Any]]) -> list[str]:
+    name, read = metric.exported_name, metric.read
+    if metric.kind in _DISTRIBUTIONS:
+        return [
+            line
+            for labels, item in labeled_items
+            if (value := read(item)) is not None
+            for line in _render_distribution(name, labels, value)
+        ]
+    return [
+        f"{name}{labels} {value if type(value) is int else format_value(value)}\n"
+        for labels, item in labeled_items
+        if (value := read(item)) is not None
     ]
 
-    def append_to_columns(rows: list[TableRow]) -> None:
-        label_texts = [_format_labels(template, labels, escape_cache) for labels, _ in rows]
-        for index, name, column in columns:
-            column += [
-                f"{name}{label_text} {value if type(value) is int else format_value(value)}\n"
-                for label_text, (_, values) in zip(label_texts, rows, strict=True)
-                if (value := values[index]) is not None
-            ]
 
-    rows: list[TableRow] = []
-    for row in table.rows():
-        if row is not None:
-            rows.append(row)
-        if row is None or len(rows) * len(columns) >= LINES_PER_CHUNK:
-            append_to_columns(rows)
-            rows.clear()
-            yield ""
-    append_to_columns(rows)
-    for index, _, column in columns:
-        yield _render_header(table.metrics[index], is_openmetrics)
-        for start in range(0, len(column), 10 * LINES_PER_CHUNK):
-            yield "".join(column[start : start + 10 * LINES_PER_CHUNK])
-
-
-def _render_histograms(source: HistogramSource) -> Iterator[str]:
-    metric = source.metric
-    bucket_template, base_template, escape_cache = (
-        _label_template((*metric.labels, "le")),
-        _label_template(metric.labels),
-        _EscapeCache(),
-    )
-    for labels, histogram in source.histograms():
-        label_text = _format_labels(base_template, labels, escape_cache)
-        yield "".join(
-            [
-                *(
-                    f"{metric.name}_bucket{_format_labels(bucket_template, (*labels, bound), escape_cache)} {count}\n"
-                    for bound, count in cumulative_buckets(histogram)
-                ),
-                f"{metric.name}_count{label_text} {histogram.count}\n",
-                f"{metric.name}_sum{label_text} {format_value(histogram.total)}\n",
-            ]
-        )
-
-
-def _render_summaries(source: SummarySource) -> Iterator[str]:
-    metric = source.metric
-    quantile_template, base_template, escape_cache = (
-        _label_template((*metric.labels, "quantile")),
-        _label_template(metric.labels),
-        _EscapeCache(),
-    )
-    for labels, summary in source.summaries():
-        label_text = _format_labels(base_template, labels, escape_cache)
-        yield "".join(
-            [
-                *(
-                    f"{metric.name}{_format_labels(quantile_template, (*labels, quantile), escape_cache)} "
-                    f"{format_value(value)}\n"
-                    for quantile, value in summary.quantiles
-                ),
-                f"{metric.name}_count{label_text} {summary.observation_count}\n",
-                f"{metric.name}_sum{label_text} {format_value(summary.total)}\n",
-            ]
-        )
+def _render_distribution(name: str, labels: str, value: Histogram | Summary) -> Iterator[str]:
+    open_labels = f"{labels[:-1]}," if labels else "{"
+    if isinstance(value, Summary):
+        for quantile, estimate in value.quantiles:
+            yield f'{name}{open_labels}quantile="{quantile}"}} {format_value(estimate)}\n'
+        yield f"{name}_count{labels} {value.observation_count}\n"
+    else:
+        for bound, count in cumulative_buckets(value):
+            yield f'{name}_bucket{open_labels}le="{bound}"}} {count}\n'
+        yield f"{name}_count{labels} {value.count}\n"
+    yield f"{name}_sum{labels} {format_value(value.total)}\n"
 
 
 def cumulative_buckets(histogram: Histogram) -> Iterator[tuple[str, int]]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.monitoring.metrics.catalog import list_metrics
+from odradek.broker.monitoring.collectors.registry import list_metrics
 from odradek.protocol.records.builder import build_batch
 from tests.support import grafana
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.monitoring.metrics.catalog import list_metrics
+from odradek.broker.monitoring.collectors.registry import list_metrics
 from tests.support import grafana
 
 ROOT = Path(__file__).resolve().parents[3]

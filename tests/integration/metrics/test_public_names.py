@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from odradek.broker.monitoring.metrics.catalog.definition import MetricFamily
+from odradek.broker.monitoring.metrics.table import MetricFamily
 from tests.integration.metrics.public_dashboards import FAMILIES, NAMES, SERVED, SOURCES
 
 KAFKA_NAMES = Path(__file__).resolve().parents[3] / "docker" / "prometheus" / "kafka_names.yml"

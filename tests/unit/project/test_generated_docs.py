@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.api.docs import documented_routes, render_apis
-from odradek.broker.monitoring.metrics.docs import render_metrics
+from odradek.broker.monitoring.collectors.docs import render_metrics
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
 from tests.support.broker import BrokerProcess

@@ -1,4 +1,4 @@
-"""Every catalog metric is exported exactly once, with a valid name and the expected value."""
+"""Every declared metric is exported exactly once, with a valid name and the expected value."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import pytest
 from prometheus_client.exposition import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
+from odradek.broker.api.telemetry.otlp import DataPoint
 from odradek.broker.background.cleaner.state import CleaningPassSummary
-from odradek.broker.monitoring.collectors.registry import broker_state
-from odradek.broker.monitoring.metrics.catalog import list_metrics
-from odradek.broker.monitoring.metrics.catalog.definition import MetricFamily, MetricType
+from odradek.broker.monitoring.collectors.process import broker_state
+from odradek.broker.monitoring.collectors.registry import list_metrics
+from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, render_exposition
+from odradek.broker.monitoring.metrics.table import MetricFamily, MetricType
 from odradek.broker.runtime.instruments import LATENCY_BOUNDS_SECONDS, Histogram
+from odradek.config.keys.extensions import METRIC_FAMILIES
 from odradek.config.views import MetricsConfig
 from odradek.storage.errors import StorageFailure
 from odradek.storage.remote.metadata import RemoteLog
@@ -173,6 +176,18 @@ def test_latency_buckets_are_cumulative(exported: MetricsHarness) -> None:
     assert exported.value(f"{name}_sum", request="produce") == pytest.approx(99.2035)
 
 
+def test_first_scrape_reports_same_quantiles_for_fetch_and_fetch_consumer(exported: MetricsHarness) -> None:
+    stats = exported.stats.for_api("fetch")
+    stats.received_bytes += 1
+    stats.latency.observe(0.01)
+    [family] = [family for family in exported.registry.collect() if family.name.endswith("_totaltimems")]
+    fetch, fetch_consumer = (
+        [sample.value for sample in family.samples if sample.labels["request"] == name]
+        for name in ("Fetch", "FetchConsumer")
+    )
+    assert fetch and fetch == fetch_consumer
+
+
 def test_bucket_upper_bound_is_inclusive() -> None:
     histogram = Histogram()
     histogram.observe(LATENCY_BOUNDS_SECONDS[2])
@@ -193,6 +208,18 @@ def test_client_telemetry_is_exported(exported: MetricsHarness) -> None:
     assert exported.value("odradek_client_metrics_clients") == 1
     assert exported.value("odradek_client_metrics_pushes_total") == 1
     assert exported.value("odradek_client_metrics_dropped_total") == 0
+
+
+def test_clients_may_push_telemetry_while_a_scrape_pauses(exported: MetricsHarness) -> None:
+    points = [DataPoint(f"m.{number}", (), 1.0, False) for number in range(2 * LINES_PER_CHUNK)]
+    exported.client_metrics.put("large", "app", points)
+    text = ""
+    for number, chunk in enumerate(render_exposition(exported.sources, exported.config, is_openmetrics=False)):
+        text += chunk
+        exported.client_metrics.remove("other")
+        if number % 2:
+            exported.client_metrics.put("other", "app", points[:1])
+    assert text.count('client_instance_id="large"') == len(points)
 
 
 def test_quota_usage_and_throttle_time(exported: MetricsHarness) -> None:
@@ -220,6 +247,10 @@ def test_quota_series_limited_to_most_throttled(exported: MetricsHarness) -> Non
     ]
     assert len(names) == 200
     assert {"a", "b", "c299", "c150"} <= set(names) and "c5" not in names
+
+
+def test_families_match_config_values() -> None:
+    assert tuple(family.value for family in MetricFamily) == METRIC_FAMILIES
 
 
 @pytest.mark.parametrize("family", MetricFamily)

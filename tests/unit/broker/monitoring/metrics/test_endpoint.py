@@ -4,27 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
-from odradek.broker.monitoring.metrics.catalog import custom, jmx
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, accepts_gzip
-from odradek.broker.monitoring.metrics.sources import AnySource, MetricSource, Sample, scalar_source
+from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType, Rows
 from odradek.broker.runtime.instruments import ScrapeStats
 from odradek.broker.runtime.scheduler import TIME_SLICE_NS
 from odradek.config.views import MetricsConfig
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
+FRAMES = Metric("odradek_network_refused_frames", MetricType.COUNTER, "Frames", (), lambda count: count)
+BYTES_IN = Metric("kafka_server_bytesin", MetricType.COUNTER, "Bytes", ("topic",), lambda count: count)
+
+
+def frames_source(read: Callable[[], float]) -> MetricSource:
+    return MetricSource((FRAMES,), lambda: [((), read())])
 
 
 class EndpointHarness:
     """An endpoint with an inline executor and a clock that advances as samples are read."""
 
-    def __init__(self, *sources: AnySource, step_ns: int = 0) -> None:
+    def __init__(self, *sources: MetricSource, step_ns: int = 0) -> None:
         self.executor_calls: list[str] = []
         self.now_ns = 0
         self.step_ns = step_ns
@@ -36,7 +41,7 @@ class EndpointHarness:
         await asyncio.sleep(0)
         return call()
 
-    def samples(self, count: int) -> Iterable[Sample]:
+    def samples(self, count: int) -> Rows[int]:
         for index in range(count):
             self.now_ns += self.step_ns
             yield (str(index),), index
@@ -44,7 +49,7 @@ class EndpointHarness:
 
 async def test_sources_read_on_every_scrape_and_library_imported_once() -> None:
     values = iter((3, 4))
-    harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, lambda: next(values)))
+    harness = EndpointHarness(frames_source(lambda: next(values)))
     for value in (3, 4):
         content_type, body, is_gzip = await harness.endpoint.scrape("")
         assert content_type.startswith("text/plain") and not is_gzip
@@ -54,7 +59,7 @@ async def test_sources_read_on_every_scrape_and_library_imported_once() -> None:
 
 @pytest.mark.parametrize(("accept", "parse"), [("", parse_prometheus), (OPENMETRICS, parse_openmetrics)])
 async def test_response_parses_and_includes_process_metrics(accept: str, parse: Callable[[str], Any]) -> None:
-    harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, lambda: 1))
+    harness = EndpointHarness(frames_source(lambda: 1))
     _, body, _ = await harness.endpoint.scrape(accept)
     names = [family.name for family in parse(body.decode())]
     assert names[0] == "odradek_network_refused_frames" and "process_open_fds" in names
@@ -62,7 +67,7 @@ async def test_response_parses_and_includes_process_metrics(accept: str, parse: 
 
 async def test_long_scrape_yields_to_event_loop() -> None:
     harness = EndpointHarness(step_ns=TIME_SLICE_NS // 100)
-    harness = EndpointHarness(MetricSource(jmx.BYTES_IN, lambda: harness.samples(1_000)), step_ns=TIME_SLICE_NS // 100)
+    harness = EndpointHarness(MetricSource((BYTES_IN,), lambda: harness.samples(1_000)), step_ns=TIME_SLICE_NS // 100)
     iterations = 0
     running = asyncio.ensure_future(harness.endpoint.scrape(""))
     while not running.done():
@@ -84,7 +89,7 @@ async def test_concurrent_scrapes_share_result() -> None:
         reads += 1
         return reads
 
-    harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, read))
+    harness = EndpointHarness(frames_source(read))
     await harness.endpoint.scrape("")
     assert reads == 1
     first, second, other = await asyncio.gather(
@@ -98,7 +103,7 @@ async def test_concurrent_scrapes_share_result() -> None:
 
 async def test_scrape_failure_propagates_and_is_not_cached() -> None:
     values: list[float] = []
-    harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, values.pop))
+    harness = EndpointHarness(frames_source(values.pop))
     with pytest.raises(IndexError):
         await harness.endpoint.scrape("")
     values.append(2)
@@ -106,7 +111,7 @@ async def test_scrape_failure_propagates_and_is_not_cached() -> None:
 
 
 async def test_cancelled_caller_does_not_cancel_shared_scrape() -> None:
-    harness = EndpointHarness(scalar_source(custom.REJECTED_FRAMES, lambda: 1))
+    harness = EndpointHarness(frames_source(lambda: 1))
     await harness.endpoint.scrape("")
     cancelled, remaining = (asyncio.ensure_future(harness.endpoint.scrape("")) for _ in range(2))
     await asyncio.sleep(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -14,19 +15,18 @@ from prometheus_client.openmetrics.exposition import generate_latest as openmetr
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
-from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricFamily, MetricType
 from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
-from odradek.broker.monitoring.metrics.sources import AnySource, HistogramSource, MetricSource, TableSource
+from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 from tests.support.metrics import MetricsHarness
 from tests.support.prometheus import build_registry
 
 CONFIG = MetricsConfig()
-COUNTER = Metric(MetricFamily.ODRADEK, "c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"))
-GAUGE = Metric(MetricFamily.JMX, "g", MetricType.GAUGE, "Another", ("a", "b"))
-OTHER_GAUGE = Metric(MetricFamily.KAFKA_EXPORTER, "h", MetricType.GAUGE, "A third", ("a", "b"))
-HISTOGRAM = Metric(MetricFamily.ODRADEK, "s", MetricType.HISTOGRAM, "Seconds", ("a",))
+COUNTER = Metric("odradek_c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"), lambda value: value)
+GAUGE = Metric("g", MetricType.GAUGE, "Another", ("a", "b"), itemgetter(0))
+OTHER_GAUGE = Metric("kafka_topic_h", MetricType.GAUGE, "A third", ("a", "b"), itemgetter(1))
+HISTOGRAM = Metric("odradek_s", MetricType.HISTOGRAM, "Seconds", ("a",), lambda value: value)
 
 
 def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
@@ -42,14 +42,14 @@ def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
     ]
 
 
-def freeze(source: AnySource) -> AnySource:
+def freeze(source: MetricSource) -> MetricSource:
     """Snapshot a source, since some return different values on each read."""
-    metric, read = source
-    values = list(read())
-    return type(source)(metric, lambda: values)  # type: ignore[arg-type]
+    rows = [row and (row[0], [metric.read(row[1]) for metric in source.metrics]) for row in source.rows()]
+    metrics = tuple(metric._replace(read=itemgetter(index)) for index, metric in enumerate(source.metrics))
+    return MetricSource(metrics, lambda: rows)
 
 
-def assert_matches_library(sources: list[AnySource]) -> None:
+def assert_matches_library(sources: list[MetricSource]) -> None:
     """Compare both formats with prometheus_client's output."""
     sources = [freeze(source) for source in sources]
     registry = build_registry(sources, lambda: CONFIG)
@@ -78,7 +78,7 @@ def test_arbitrary_labels_and_values_match_library(rows: dict[tuple[str, str], t
     lines = [*rows.items(), None]
     counter_samples = [(labels, abs(numbers[0])) for labels, numbers in rows.items() if not math.isnan(numbers[0])]
     assert_matches_library(
-        [MetricSource(COUNTER, lambda: [None, *counter_samples]), TableSource((GAUGE, OTHER_GAUGE), lambda: lines)]
+        [MetricSource((COUNTER,), lambda: [None, *counter_samples]), MetricSource((GAUGE, OTHER_GAUGE), lambda: lines)]
     )
 
 
@@ -88,12 +88,12 @@ def test_histograms_match_library(seconds: list[float]) -> None:
     histogram = Histogram()
     for observed in seconds:
         histogram.observe(observed)
-    assert_matches_library([HistogramSource(HISTOGRAM, lambda: [(("x",), histogram), (('"',), Histogram((1.0,)))])])
+    assert_matches_library([MetricSource((HISTOGRAM,), lambda: [(("x",), histogram), (('"',), Histogram((1.0,)))])])
 
 
 def test_lone_surrogate_is_replaced() -> None:
     text = "".join(
-        render_exposition([MetricSource(GAUGE, lambda: [(("\udc80", ""), 1)])], CONFIG, is_openmetrics=False)
+        render_exposition([MetricSource((GAUGE,), lambda: [(("\udc80", ""), (1,))])], CONFIG, is_openmetrics=False)
     )
     assert text.encode(errors="replace").endswith(b'g{a="?",b=""} 1\n')
 
@@ -101,9 +101,9 @@ def test_lone_surrogate_is_replaced() -> None:
 @pytest.mark.parametrize("count", [0, 1, LINES_PER_CHUNK, 10 * LINES_PER_CHUNK + 1])
 def test_chunk_size_is_bounded(count: int) -> None:
     rows = [((str(index), ""), (index, index)) for index in range(count)]
-    source = MetricSource(COUNTER, lambda: [(labels, numbers[0]) for labels, numbers in rows])
+    source = MetricSource((COUNTER,), lambda: [(labels, numbers[0]) for labels, numbers in rows])
     chunks = list(
-        render_exposition([source, TableSource((GAUGE, OTHER_GAUGE), lambda: rows)], CONFIG, is_openmetrics=False)
+        render_exposition([source, MetricSource((GAUGE, OTHER_GAUGE), lambda: rows)], CONFIG, is_openmetrics=False)
     )
     assert max(chunk.count("\n") for chunk in chunks) <= 10 * LINES_PER_CHUNK
     assert "".join(chunks).count("{") == 3 * count
@@ -120,7 +120,7 @@ def test_renderer_yields_when_source_emits_none() -> None:
         yield (("", ""), (1, 2))
 
     seen = [
-        read_count for _ in render_exposition([TableSource((GAUGE, OTHER_GAUGE), lines)], CONFIG, is_openmetrics=False)
+        read_count for _ in render_exposition([MetricSource((GAUGE, OTHER_GAUGE), lines)], CONFIG, is_openmetrics=False)
     ]
     assert seen[:5] == [1, 2, 3, 4, 5]
 
@@ -129,9 +129,9 @@ def test_renderer_yields_when_source_emits_none() -> None:
     ("families", "shown"), [(("jmx",), "g"), (("kafka_exporter",), "h"), (("jmx", "kafka_exporter"), "gh"), ((), "")]
 )
 def test_table_renders_only_enabled_metrics(families: tuple[str, ...], shown: str) -> None:
-    table = TableSource((GAUGE, OTHER_GAUGE), lambda: [(("x", "y"), (1, 2))])
+    table = MetricSource((GAUGE, OTHER_GAUGE), lambda: [(("x", "y"), (1, 2))])
     text = "".join(render_exposition([table], MetricsConfig(families), is_openmetrics=False))
-    assert [family.name for family in parse_prometheus(text)] == list(shown)
+    assert [family.name[-1] for family in parse_prometheus(text)] == list(shown)
 
 
 def test_values_keep_full_precision() -> None:

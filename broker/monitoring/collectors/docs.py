@@ -1,16 +1,16 @@
-"""Generates docs/reference/metrics.md from the metrics catalog. Run this module to print the document."""
+"""Generates docs/reference/metrics.md from the declarations in this package. Run this module to print the document."""
 
 from __future__ import annotations
 
 import sys
 
-from odradek.broker.monitoring.metrics.catalog import list_metrics
-from odradek.broker.monitoring.metrics.catalog.definition import Metric, MetricFamily
+from odradek.broker.monitoring.collectors.registry import list_metrics
+from odradek.broker.monitoring.metrics.table import Metric, MetricFamily
 
 _INTRODUCTION = """\
 # Metrics
 
-<!-- Generated from broker/monitoring/metrics/catalog/ by `make docs`; do not edit. -->
+<!-- Generated from broker/monitoring/collectors/ by `make docs`; do not edit. -->
 
 Metrics are served at `/metrics` on `odradek.http.listener` (default `127.0.0.1:9404`). There are three families;
 `odradek.metrics.families` selects which are exported. Metrics with a `partition` label have one series per partition;
