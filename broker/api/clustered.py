@@ -21,10 +21,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
-from odradek.broker.api.produce.handler import BATCHES_PER_STEP, ProduceApi, ProduceResult, build_produce_route
+from odradek.broker.api.produce.handler import BATCHES_PER_STEP, ProduceApi, ProduceResult
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, WriteMarker
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import (
     DeleteRecordsTimeout,
     NotEnoughReplicas,
@@ -75,10 +75,6 @@ class ClusteredProduceApi:
         self._ownership = partitions.ownership
         self._image = image
         api.on_rejected = self._on_rejected
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (build_produce_route(self.produce),)
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """See `ProduceApi.produce`."""

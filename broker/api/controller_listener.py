@@ -23,39 +23,17 @@ from odradek.broker.api.metadata import (
     CONTROLLER_ENDPOINT_TYPE,
     build_endpoint_type_error,
 )
-from odradek.broker.api.versions import ApiVersionsApi, build_handler_table
+from odradek.broker.api.routes import build_handler_table
+from odradek.broker.api.versions import ApiVersionsApi
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
-from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_ALTER, CLUSTER_DESCRIBE
+from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_ALTER
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.describe_cluster import (
     DescribeClusterBroker,
     DescribeClusterRequest,
     DescribeClusterResponse,
-)
-
-APIS_SHARED_WITH_BROKER_LISTENERS = frozenset(
-    {
-        ApiKey.ALTER_CLIENT_QUOTAS,
-        ApiKey.ALTER_CONFIGS,
-        ApiKey.ALTER_PARTITION_REASSIGNMENTS,
-        ApiKey.ALTER_USER_SCRAM_CREDENTIALS,
-        ApiKey.CREATE_ACLS,
-        ApiKey.CREATE_PARTITIONS,
-        ApiKey.CREATE_TOPICS,
-        ApiKey.DELETE_ACLS,
-        ApiKey.DELETE_TOPICS,
-        ApiKey.DESCRIBE_ACLS,
-        ApiKey.DESCRIBE_CONFIGS,
-        ApiKey.DESCRIBE_QUORUM,
-        ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
-        ApiKey.ELECT_LEADERS,
-        ApiKey.INCREMENTAL_ALTER_CONFIGS,
-        ApiKey.LIST_PARTITION_REASSIGNMENTS,
-        ApiKey.UNREGISTER_BROKER,
-        ApiKey.UPDATE_FEATURES,
-    }
 )
 
 
@@ -65,12 +43,6 @@ class ControllerDescribeClusterApi:
     def __init__(self, image: Callable[[], MetadataImage], node_id: int) -> None:
         self._image = image
         self._node_id = node_id
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster, permissions=(CLUSTER_ALTER, CLUSTER_DESCRIBE)),
-        )
 
     async def describe_cluster(
         self, request: DescribeClusterRequest, context: RequestContext
@@ -111,16 +83,14 @@ def build_controller_handler_table(
     Returns:
         Routes by API key, in ascending key order.
     """
-    routes: dict[ApiKey, Route] = {
-        key: broker_routes[key] for key in APIS_SHARED_WITH_BROKER_LISTENERS & broker_routes.keys()
-    }
-    if (route := routes.get(ApiKey.INCREMENTAL_ALTER_CONFIGS)) is not None:
-        routes[route.api_key] = replace(
-            route,
-            handler=partial(route.handler, logger_permission=CLUSTER_ACTION),  # type: ignore[call-arg]
-            permissions=(*route.permissions, CLUSTER_ACTION),
-        )
-    routes.update(
-        build_handler_table((ControllerDescribeClusterApi(image, node_id), ApiVersionsApi(lambda: routes, image)))
+    routes = {key: route for key, route in broker_routes.items() if route.is_on_controller}
+    routes |= build_handler_table((ControllerDescribeClusterApi(image, node_id), ApiVersionsApi(lambda: routes, image)))
+    route = routes[ApiKey.DESCRIBE_CLUSTER]
+    routes[route.api_key] = replace(route, permissions=(CLUSTER_ALTER, *route.permissions))
+    route = routes[ApiKey.INCREMENTAL_ALTER_CONFIGS]
+    routes[route.api_key] = replace(
+        route,
+        handler=partial(route.handler, logger_permission=CLUSTER_ACTION),  # type: ignore[call-arg]
+        permissions=(*route.permissions, CLUSTER_ACTION),
     )
-    return dict(sorted(routes.items()))
+    return routes

@@ -56,16 +56,6 @@ SLOT_LEASE_S: Final = 10.0
 """A request that takes longer, for example because it waits for a disk, continues without its slot."""
 SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
-_REBALANCE_APIS: Final = (ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP)
-"""These have their own slots, because a rebalance has a deadline, and need them only to be decoded."""
-_GROUP_APIS: Final = (
-    *_REBALANCE_APIS,
-    *(ApiKey.HEARTBEAT, ApiKey.LEAVE_GROUP, ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.SHARE_GROUP_HEARTBEAT),
-    *(ApiKey.OFFSET_COMMIT, ApiKey.OFFSET_FETCH, ApiKey.OFFSET_DELETE, ApiKey.TXN_OFFSET_COMMIT),
-    *(ApiKey.ADD_OFFSETS_TO_TXN, ApiKey.SHARE_FETCH, ApiKey.SHARE_ACKNOWLEDGE),
-    *(ApiKey.ALTER_SHARE_GROUP_OFFSETS, ApiKey.DELETE_SHARE_GROUP_OFFSETS),
-)
-"""Their requests have a group id that the response does not repeat."""
 _MAX_SCANNED_ERRORS: Final = 256
 _MALFORMED: Final = "malformed request"
 _TLS_HANDSHAKE_PREFIX: Final = 0x1603
@@ -167,7 +157,7 @@ class _RouteEntry:
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
-        self.has_group_id = route.api_key in _GROUP_APIS
+        self.has_group_id = route.has_group_id
         self._codec = route.codec
         self._broker_stats = stats
 
@@ -314,7 +304,7 @@ class _DispatchedRequest(PendingRequest):
     async def _decode_and_handle(self, frame: memoryview, position: int) -> Any:
         entry, context = self._entry, self.context
         request = await self._dispatcher.decode_large(entry, frame, position, context)
-        if entry.api_key in _REBALANCE_APIS:
+        if entry.route.is_rebalance:
             # It waits for other members, whose requests need the slot, and keeps few of its elements meanwhile.
             self._release_slot()
         return await self._call_handler(request)
@@ -474,7 +464,7 @@ class RequestDispatcher:
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
         slots, rebalance_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS), asyncio.Semaphore(MAX_LARGE_REQUESTS)
         self._routes = {
-            int(key): _RouteEntry(route, stats, rebalance_slots if key in _REBALANCE_APIS else slots)
+            int(key): _RouteEntry(route, stats, rebalance_slots if route.is_rebalance else slots)
             for key, route in routes.items()
         }
 

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME
@@ -32,26 +33,8 @@ MAX_CONCURRENT_REQUESTS = 16
 MAX_RESPONSE_BYTES = 15 * 1024 * 1024
 """Leaves room for the Envelope within the limit of `PeerClient`."""
 TIMEOUT_S = 15.0
-FORWARDED_APIS = frozenset(
-    {
-        ApiKey.ALTER_SHARE_GROUP_OFFSETS,
-        ApiKey.CONSUMER_GROUP_DESCRIBE,
-        ApiKey.DESCRIBE_GROUPS,
-        ApiKey.DESCRIBE_LOG_DIRS,
-        ApiKey.DESCRIBE_PRODUCERS,
-        ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS,
-        ApiKey.DESCRIBE_TRANSACTIONS,
-        ApiKey.FETCH,
-        ApiKey.LIST_GROUPS,
-        ApiKey.LIST_OFFSETS,
-        ApiKey.LIST_TRANSACTIONS,
-        ApiKey.OFFSET_COMMIT,
-        ApiKey.OFFSET_FETCH,
-        ApiKey.PRODUCE,
-        ApiKey.SHARE_GROUP_DESCRIBE,
-    }
-)
-"""The APIs that an Envelope may contain. None of them changes ACLs, credentials or configs, or is an Envelope."""
+FORWARDED_APIS = frozenset(key for key, route in ROUTES.items() if route.is_forwardable)
+"""The APIs that an Envelope may contain."""
 CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 _PRINCIPAL_WITHOUT_ACLS = "User:\0"
@@ -83,9 +66,13 @@ class RequestForwarder:
             lambda: asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
         )
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.ENVELOPE, 0, 0, self.envelope, permissions=(CLUSTER_ACTION,), is_quota_exempt=True),)
+    def routes(self) -> dict[ApiKey, Route]:
+        """Return the route of Envelope, which is not in `ROUTES` because it is never advertised."""
+        return {
+            ApiKey.ENVELOPE: Route(
+                ApiKey.ENVELOPE, 0, 0, self.envelope, permissions=(CLUSTER_ACTION,), is_quota_exempt=True
+            )
+        }
 
     async def send(self, frame: bytes, *, principal: str, host: str, node_id: int | None = None) -> bytes:
         """Execute a request that expects a response.

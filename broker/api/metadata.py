@@ -36,11 +36,10 @@ from odradek.broker.metadata.controller.result import unlimited_quota
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
-from odradek.broker.network.route import EncodedResponse, RequestContext, Route
+from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
-from odradek.broker.security.acl import CLUSTER_CREATE, CLUSTER_DESCRIBE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
+from odradek.broker.security.acl import CLUSTER_CREATE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import BrokerConfig, ListenerConfig
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.serde import encode_incrementally
 from odradek.protocol.errors import ErrorCode
@@ -308,27 +307,6 @@ class MetadataApi:
         self._response_cache: dict[tuple[int, ListenerConfig, bool, bool, tuple[str, str] | None], EncodedResponse] = {}
         self._response_cache_image: MetadataImage | None = None
         self._encoding_lock = asyncio.Lock()  # lets concurrent requests share a response instead of each encoding it
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.METADATA,
-                0,
-                13,
-                self.metadata,
-                permissions=(TOPIC_DESCRIBE, TOPIC_CREATE, CLUSTER_CREATE, CLUSTER_DESCRIBE),
-            ),
-            Route(ApiKey.DESCRIBE_CLUSTER, 0, 2, self.describe_cluster, permissions=(CLUSTER_DESCRIBE,)),
-            Route(
-                ApiKey.DESCRIBE_TOPIC_PARTITIONS,
-                0,
-                0,
-                self.describe_topic_partitions,
-                permissions=(TOPIC_DESCRIBE,),
-                is_listing=True,
-            ),
-        )
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:
         """Return the brokers and the requested topics, which may be all or none."""

@@ -1,4 +1,4 @@
-"""The handler table, and the ApiVersions handler (key 18, versions 0 to 4) that reports it.
+"""The ApiVersions handler (key 18, versions 0 to 4).
 
 - v1 adds the throttle time. v3 is flexible and adds the client software name and version and the feature fields. v4
   adds features whose minimum level is 0.
@@ -13,8 +13,7 @@ See KIP-35, KIP-511, KIP-584, KIP-1022 and Kafka's ApiVersionsResponse.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
 
 from odradek.broker.metadata.features import SUPPORTED_FEATURES, finalized_features
 from odradek.broker.metadata.image import MetadataImage
@@ -53,10 +52,6 @@ class ApiVersionsApi:
         self._get_handler_table = get_handler_table
         self._image = image
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.API_VERSIONS, 0, 4, self.api_versions, permissions=()),)  # clients send it before login
-
     async def api_versions(self, request: ApiVersionsRequest, context: RequestContext) -> ApiVersionsResponse:
         """List the supported APIs and features."""
         version = context.api_version
@@ -91,31 +86,3 @@ def _has_valid_software_info(request: ApiVersionsRequest) -> bool:
         _SOFTWARE_INFO_PATTERN.fullmatch(request.client_software_name)
         and _SOFTWARE_INFO_PATTERN.fullmatch(request.client_software_version)
     )
-
-
-class ApiHandler(Protocol):
-    """Handles a group of related APIs."""
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-
-
-def build_handler_table(handlers: Iterable[ApiHandler]) -> dict[ApiKey, Route]:
-    """Combine the routes of several handlers into one table.
-
-    Args:
-        handlers: The handlers to register.
-
-    Returns:
-        Routes by API key, in ascending key order.
-
-    Raises:
-        ValueError: Two routes have the same API key.
-    """
-    table: dict[ApiKey, Route] = {}
-    for handler in handlers:
-        for route in handler.routes():
-            if route.api_key in table:
-                raise ValueError(f"{route.api_key.name} is served by two handlers")
-            table[route.api_key] = route
-    return dict(sorted(table.items()))

@@ -203,6 +203,12 @@ class Route:
         is_pipelined: Whether a connection may process further requests of this API while a response is delayed.
         is_listing: Whether a small request can make the handler list state of any size, such as all groups. The
             dispatcher then limits how many requests of this API run at a time. A function decides per request.
+        is_rebalance: Whether a request waits for the other members of its group. Large requests of these APIs have
+            their own slots, because a rebalance has a deadline, and need them only to be decoded.
+        has_group_id: Whether a request has a group id that the response does not repeat.
+        is_forwardable: Whether another broker may send the request in an Envelope, on behalf of a console user. Such
+            an API must not change ACLs, credentials or configs.
+        is_on_controller: Whether controller listeners also serve the API (KIP-919).
     """
 
     api_key: ApiKey
@@ -215,6 +221,10 @@ class Route:
     is_quota_exempt: bool = False
     is_pipelined: bool = False
     is_listing: bool | Callable[[Any], bool] = False
+    is_rebalance: bool = False
+    has_group_id: bool = False
+    is_forwardable: bool = False
+    is_on_controller: bool = False
 
     @property
     def min_accepted_version(self) -> int:

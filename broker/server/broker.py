@@ -17,7 +17,6 @@ from odradek.broker.api.controller_listener import build_controller_handler_tabl
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
-from odradek.broker.api.versions import build_handler_table
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, build_registration
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.initial_topics import create_initial_topics
@@ -449,7 +448,7 @@ class Broker:
             if not runtime.image().access.credentials and set(sasl.verifier.mechanisms) <= set(SCRAM_MECHANISMS):
                 logger.warning("no client can log in until a SCRAM user exists listener=%s", name)
         network.sasl.start(runtime.tasks)
-        unadvertised_routes = {} if self._peers is None else build_handler_table([self._get_forwarder()])
+        unadvertised_routes = {} if self._peers is None else self._get_forwarder().routes()
         network.socket_server.open(
             create_dispatcher(self.wrap_routes(routes, runtime.image) | unadvertised_routes),
             create_dispatcher(controller_routes) if controller_names else None,

@@ -1,4 +1,4 @@
-"""Wiring of the API handlers, which defines the supported APIs and versions."""
+"""Wiring of the API handlers. `api/routes.py` defines the supported APIs and versions."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ from odradek.broker.api.groups.share_state import ShareStateApi
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.share_fetch.routes import ShareFetchHandler, ShareFetchRoutes
 from odradek.broker.api.telemetry.handler import TelemetryApi
 from odradek.broker.api.telemetry.subscriptions import ClientMetricsManager
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
-from odradek.broker.api.versions import ApiHandler, ApiVersionsApi, build_handler_table
+from odradek.broker.api.versions import ApiVersionsApi
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, protected_topics
 from odradek.broker.network.route import Route
@@ -86,7 +87,7 @@ def build_routes(
         partitions, image, LeaderHints(image), executors, coordinators.verifier, internal_topics, runtime.clock
     )
     checkpoint, marker_appender = maintenance.checkpoints.checkpoint_log_start_offsets, coordinators.marker_appender
-    write_handlers: tuple[ApiHandler, ...]
+    write_handlers: tuple[object, ...]
     if config.is_clustered:
         from odradek.broker.api import clustered
 

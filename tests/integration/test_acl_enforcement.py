@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.api.controller_listener import build_controller_handler_table
-from odradek.broker.api.docs import documented_routes
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.config.keys.security import STANDARD_AUTHORIZER
@@ -39,8 +39,8 @@ from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_val
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="the ACL matrix compares enforcement with Kafka")
 
 ROUTES = {
-    "broker": documented_routes(),
-    "controller": build_controller_handler_table(documented_routes(), MetadataImage, 1),
+    "broker": ROUTES,
+    "controller": build_controller_handler_table(ROUTES, MetadataImage, 1),
 }
 OPEN_APIS = {
     ApiKey.API_VERSIONS,

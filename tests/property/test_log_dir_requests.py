@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.metadata.controller.reassignments import Reassignment, list_reassignments, plan_reassignments
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.partition.errors import PartitionOffline
@@ -37,7 +38,7 @@ def hosted(tmp_path: Path) -> Iterator[PartitionHost]:
 
 def call_handler(handler: Any, request: Any, version: int) -> Any:
     """Call a handler and round-trip its response through the codec."""
-    [route] = handler.routes()
+    [route] = build_handler_table([handler]).values()
     response = asyncio.run(route.handler(request, request_context(request.API_KEY, version)))
     return decode(RESPONSES[request.API_KEY], version, encode_bytes(response, version))
 

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from typing import Any
 
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.tasks import start_inline
@@ -32,7 +33,7 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
     Like a shared receive buffer, the frame is overwritten as soon as the handler suspends.
     """
     api_key, version = request.API_KEY, context.api_version
-    route = next(route for route in api.routes() if route.api_key == api_key)
+    route = build_handler_table([api])[api_key]
     codec = route.codec
     body = bytearray(encode_bytes(request, version))
     decoded = (

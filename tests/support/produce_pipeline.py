@@ -7,6 +7,7 @@ from typing import Any
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.route import Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
@@ -83,7 +84,10 @@ class ProduceServer:
         self.now_ms = host.clock.now_ms
         verifier = ScriptedVerifier(host.manager)
         api = ProduceApi(host.manager, host.image, LeaderHints(host.image), host.executors, verifier, frozenset(), self)
-        routes = (*api.routes(), Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: ApiVersionsResponse(), ()))
+        routes = (
+            *build_handler_table([api]).values(),
+            Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: ApiVersionsResponse(), ()),
+        )
         dispatcher = RequestDispatcher(
             {route.api_key: route for route in routes}, self.stats, self.quotas, self.monotonic_ns
         )

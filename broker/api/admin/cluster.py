@@ -24,11 +24,10 @@ from odradek.broker.metadata.controller.brokers import plan_unregister_broker
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.views import ListenerConfig
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_quorum import (
@@ -67,14 +66,6 @@ class ClusterAdminApi:
         self._controller = controller
         self._now_ms = now_ms
         self._controller_listeners = controller_listeners
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.DESCRIBE_QUORUM, 0, 2, self.describe_quorum, permissions=(CLUSTER_DESCRIBE,)),
-            Route(ApiKey.UPDATE_FEATURES, 0, 2, self.update_features, permissions=(CLUSTER_ALTER,)),
-            Route(ApiKey.UNREGISTER_BROKER, 0, 0, self.unregister_broker, permissions=(CLUSTER_ALTER,)),
-        )
 
     async def describe_quorum(self, request: DescribeQuorumRequest, context: RequestContext) -> DescribeQuorumResponse:
         """Describe the quorum of the metadata partition."""

@@ -51,7 +51,7 @@ from odradek.broker.metadata.image import (
     MetadataImage,
 )
 from odradek.broker.metadata.topic_names import check_topic_name
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime import loggers
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.lifecycle import noop
@@ -77,7 +77,6 @@ from odradek.config.describe import (
     describe_topic,
 )
 from odradek.config.resolver import ConfigResolver, ConfigSource
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import alter_configs, incremental_alter_configs
@@ -139,27 +138,6 @@ class DescribeConfigsApi:
         self._resolver = resolver
         self._refresh_metadata = refresh_metadata
         self._node_id = node_id
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.DESCRIBE_CONFIGS,
-                1,
-                4,
-                self.describe_configs,
-                permissions=(*_DESCRIBE_PERMISSIONS.values(), CLUSTER_DESCRIBE_CONFIGS),
-                is_listing=True,
-            ),
-            Route(
-                ApiKey.LIST_CONFIG_RESOURCES,
-                0,
-                1,
-                self.list_config_resources,
-                permissions=(CLUSTER_DESCRIBE_CONFIGS,),
-                is_listing=True,
-            ),
-        )
 
     async def describe_configs(
         self, request: DescribeConfigsRequest, context: RequestContext
@@ -323,14 +301,6 @@ class AlterConfigsApi:
         self._tls_listeners = tls_listeners
         self._controller = controller
         self._node_id = node_id
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        permissions = (*_ALTER_PERMISSIONS.values(), CLUSTER_ALTER_CONFIGS)
-        return (
-            Route(ApiKey.ALTER_CONFIGS, 0, 2, self.alter_configs, permissions=permissions),
-            Route(ApiKey.INCREMENTAL_ALTER_CONFIGS, 0, 1, self.incremental_alter_configs, permissions=permissions),
-        )
 
     async def alter_configs(self, request: AlterConfigsRequest, context: RequestContext) -> AlterConfigsResponse:
         """Replace all config overrides of each resource."""

@@ -29,14 +29,13 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.constants import LONG_MAX
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_replica_log_dirs import (
@@ -88,10 +87,6 @@ class AlterLogDirsApi:
     def __init__(self, alter_log_dir: AlterLogDir) -> None:
         self._alter_log_dir = alter_log_dir
         self._tasks = TaskOwner("alter log dirs")
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.ALTER_REPLICA_LOG_DIRS, 1, 2, self.alter_replica_log_dirs, permissions=(CLUSTER_ALTER,)),)
 
     async def alter_replica_log_dirs(
         self, request: AlterReplicaLogDirsRequest, context: RequestContext
@@ -167,14 +162,6 @@ class DescribeLogDirsApi:
     def __init__(self, log_manager: LogManager, run_io: RunIo) -> None:
         self._log_manager = log_manager
         self._run_io = run_io
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.DESCRIBE_LOG_DIRS, 1, 5, self.describe_log_dirs, permissions=(CLUSTER_DESCRIBE,), is_listing=True
-            ),
-        )
 
     async def describe_log_dirs(
         self, request: DescribeLogDirsRequest, context: RequestContext

@@ -44,12 +44,11 @@ from odradek.broker.metadata.controller.reassignments import OngoingReassignment
 from odradek.broker.metadata.errors import ElectionNotNeeded, InvalidTopic, MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, TOPIC_DELETE
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_partition_reassignments import (
@@ -103,10 +102,6 @@ class DeleteRecordsApi:
         self._partitions = partitions
         self._internal_topics = internal_topics
         self._checkpoint_log_start_offsets = checkpoint_log_start_offsets
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.DELETE_RECORDS, 0, 2, self.delete_records, permissions=(TOPIC_DELETE,)),)
 
     async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
         """Delete each partition's records before the requested offset."""
@@ -179,10 +174,6 @@ class ElectLeadersApi:
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.ELECT_LEADERS, 0, 2, self.elect_leaders, permissions=(CLUSTER_ALTER,)),)
 
     async def elect_leaders(self, request: ElectLeadersRequest, context: RequestContext) -> ElectLeadersResponse:
         """Elect leaders for the requested partitions, or for all partitions if the list is null."""
@@ -262,25 +253,6 @@ class ReassignmentsApi:
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.ALTER_PARTITION_REASSIGNMENTS,
-                0,
-                1,
-                self.alter_partition_reassignments,
-                permissions=(CLUSTER_ALTER,),
-            ),
-            Route(
-                ApiKey.LIST_PARTITION_REASSIGNMENTS,
-                0,
-                0,
-                self.list_partition_reassignments,
-                permissions=(CLUSTER_DESCRIBE,),
-            ),
-        )
 
     async def alter_partition_reassignments(
         self, request: AlterPartitionReassignmentsRequest, context: RequestContext

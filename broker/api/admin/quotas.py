@@ -31,10 +31,9 @@ from odradek.broker.metadata.controller.quotas import (
 )
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import CLUSTER_ALTER_CONFIGS, CLUSTER_DESCRIBE_CONFIGS
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
@@ -65,20 +64,6 @@ class ClientQuotasApi:
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.DESCRIBE_CLIENT_QUOTAS,
-                0,
-                1,
-                self.describe_client_quotas,
-                permissions=(CLUSTER_DESCRIBE_CONFIGS,),
-                is_listing=True,
-            ),
-            Route(ApiKey.ALTER_CLIENT_QUOTAS, 0, 1, self.alter_client_quotas, permissions=(CLUSTER_ALTER_CONFIGS,)),
-        )
 
     async def describe_client_quotas(
         self, request: DescribeClientQuotasRequest, context: RequestContext

@@ -42,10 +42,9 @@ from odradek.broker.metadata.controller.credentials import (
 )
 from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_user_scram_credentials import (
@@ -87,26 +86,6 @@ class ScramCredentialsApi:
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
-                0,
-                0,
-                self.describe_user_scram_credentials,
-                permissions=(CLUSTER_DESCRIBE,),
-                is_listing=True,
-            ),
-            Route(
-                ApiKey.ALTER_USER_SCRAM_CREDENTIALS,
-                0,
-                0,
-                self.alter_user_scram_credentials,
-                permissions=(CLUSTER_ALTER,),
-            ),
-        )
 
     async def describe_user_scram_credentials(
         self, request: DescribeUserScramCredentialsRequest, context: RequestContext
@@ -188,13 +167,6 @@ def _build_alter_credentials_result(
 class SaslApi:
     """Rejects SASL requests on a listener without SASL, and after login unless they are a re-authentication."""
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.SASL_HANDSHAKE, 0, 1, self.sasl_handshake, permissions=()),  # used before login
-            Route(ApiKey.SASL_AUTHENTICATE, 0, 2, self.sasl_authenticate, permissions=()),
-        )
-
     async def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:
         """Return ILLEGAL_SASL_STATE."""
         return SaslHandshakeResponse(error_code=ErrorCode.ILLEGAL_SASL_STATE)
@@ -223,14 +195,6 @@ class AclsApi:
         self._controller = controller
         self._image = image
         self._new_acl_id = new_acl_id
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.DESCRIBE_ACLS, 1, 3, self.describe_acls, permissions=(CLUSTER_DESCRIBE,), is_listing=True),
-            Route(ApiKey.CREATE_ACLS, 1, 3, self.create_acls, permissions=(CLUSTER_ALTER,)),
-            Route(ApiKey.DELETE_ACLS, 1, 3, self.delete_acls, permissions=(CLUSTER_ALTER,)),
-        )
 
     async def describe_acls(self, request: DescribeAclsRequest, context: RequestContext) -> DescribeAclsResponse:
         """Return the ACLs that match the filter, grouped by resource."""

@@ -28,7 +28,7 @@ from odradek.broker.metadata.controller.result import ChargeMutationQuota, unlim
 from odradek.broker.metadata.controller.topics import CreateTopicResult, DeletionAccess, NewTopic, TopicToDelete
 from odradek.broker.metadata.errors import MetadataError, TopicAuthorizationFailed, TopicDeletionDisabled
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import (
     CLUSTER_CREATE,
@@ -41,7 +41,6 @@ from odradek.broker.security.acl import (
     Permission,
 )
 from odradek.config.describe import ConfigEntry
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_partitions import (
@@ -81,26 +80,6 @@ class TopicsApi:
     def __init__(self, controller: Controller, describe_config: DescribeTopicConfig) -> None:
         self._controller = controller
         self._describe_config = describe_config
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.CREATE_TOPICS,
-                2,
-                7,
-                self.create_topics,
-                permissions=(CLUSTER_CREATE, TOPIC_CREATE, TOPIC_DESCRIBE_CONFIGS),
-            ),
-            Route(
-                ApiKey.DELETE_TOPICS,
-                1,
-                6,
-                self.delete_topics,
-                permissions=(CLUSTER_DELETE, TOPIC_DELETE, TOPIC_DESCRIBE),
-            ),
-            Route(ApiKey.CREATE_PARTITIONS, 0, 3, self.create_partitions, permissions=(TOPIC_ALTER,)),
-        )
 
     async def create_topics(self, request: CreateTopicsRequest, context: RequestContext) -> CreateTopicsResponse:
         """Create topics, or only validate the request if validate_only is set."""

@@ -48,7 +48,7 @@ from odradek.broker.api.fetch.sessions import (
 )
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.partition.errors import (
     InconsistentTopicIdRequested,
     LeaseExpired,
@@ -71,10 +71,7 @@ from odradek.protocol.fast.fetch import (
     PartitionParams,
     PartitionResult,
     TopicKey,
-    collect_fetch_error_codes,
-    decode_fetch_request,
     encode_fetch_response,
-    iter_fetch_errors,
 )
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
@@ -111,14 +108,6 @@ _TRANSIENT_ERRORS: Final = (RemoteStorageError, PartitionOpening, LeaseExpired)
 """These do not end the wait."""
 
 _READ_ORDER: Final = attrgetter("order")
-
-
-def build_fetch_route(handler: Handler) -> Route:
-    """Return the Fetch route with `handler` as its handler."""
-    codec = RouteCodec(
-        decode_fetch_request, encode_fetch_response, collect_fetch_error_codes, iter_errors=iter_fetch_errors
-    )
-    return Route(ApiKey.FETCH, 4, 18, handler, (TOPIC_READ, CLUSTER_ACTION), codec)
 
 
 def require_remote_reader(reader: RemoteLogReader | None) -> RemoteLogReader:
@@ -174,10 +163,6 @@ class FetchApi:
         """Complete the delayed fetches if too many files are pinned, since they hold regions while they wait."""
         if self.pinned_files.is_half_used:
             self.purgatory.expire_all()
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (build_fetch_route(self.fetch),)
 
     def fetch(
         self, request: FetchParams, context: RequestContext

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.handler import require_remote_reader
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
@@ -38,7 +38,6 @@ from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DESCRIBE
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import (
@@ -121,19 +120,6 @@ class ListOffsetsApi:
         self._partitions = partitions
         self._executors = executors
         self._expensive_search_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.LIST_OFFSETS, 1, 11, self.list_offsets, permissions=(TOPIC_DESCRIBE,)),
-            Route(
-                ApiKey.OFFSET_FOR_LEADER_EPOCH,
-                2,
-                4,
-                self.offset_for_leader_epoch,
-                permissions=(TOPIC_DESCRIBE, CLUSTER_ACTION),
-            ),
-        )
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""

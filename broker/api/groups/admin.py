@@ -15,10 +15,9 @@ from __future__ import annotations
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, GROUP_DELETE, GROUP_DESCRIBE, ResourceType
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_groups import DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse
@@ -42,21 +41,6 @@ class GroupAdminApi:
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.DESCRIBE_GROUPS, 0, 6, self.describe_groups, permissions=(GROUP_DESCRIBE,), is_listing=True),
-            Route(
-                ApiKey.LIST_GROUPS,
-                0,
-                5,
-                self.list_groups,
-                permissions=(GROUP_DESCRIBE, CLUSTER_DESCRIBE),
-                is_listing=True,
-            ),
-            Route(ApiKey.DELETE_GROUPS, 0, 2, self.delete_groups, permissions=(GROUP_DELETE,)),
-        )
 
     async def list_groups(self, request: ListGroupsRequest, context: RequestContext) -> ListGroupsResponse:
         """List every group that passes the filters and that the client may describe."""

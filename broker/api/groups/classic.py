@@ -23,10 +23,9 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
 )
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import GROUP_READ, TOPIC_DESCRIBE
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.heartbeat import HeartbeatRequest, HeartbeatResponse
@@ -54,15 +53,6 @@ class ClassicGroupApi:
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.JOIN_GROUP, 0, 9, self.join_group, permissions=(GROUP_READ,)),
-            Route(ApiKey.SYNC_GROUP, 0, 5, self.sync_group, permissions=(GROUP_READ,)),
-            Route(ApiKey.HEARTBEAT, 0, 4, self.heartbeat, permissions=(GROUP_READ,)),
-            Route(ApiKey.LEAVE_GROUP, 0, 5, self.leave_group, permissions=(GROUP_READ,)),
-        )
 
     async def join_group(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
         """Add a member to its group's next generation."""

@@ -31,11 +31,10 @@ from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeat
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.features import GROUP_VERSION
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import GroupCoordinatorConfig
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import consumer_group_heartbeat
@@ -77,26 +76,6 @@ class ConsumerGroupApi:
         self._assignor_names = config.consumer.assignors
         self._is_protocol_enabled = "consumer" in config.rebalance_protocols
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.CONSUMER_GROUP_HEARTBEAT,
-                0,
-                1,
-                self.consumer_group_heartbeat,
-                permissions=(GROUP_READ, TOPIC_DESCRIBE),
-            ),
-            Route(
-                ApiKey.CONSUMER_GROUP_DESCRIBE,
-                0,
-                1,
-                self.consumer_group_describe,
-                permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE),
-                is_listing=True,
-            ),
-        )
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
 

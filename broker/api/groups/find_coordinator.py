@@ -16,10 +16,9 @@ from typing import Protocol
 
 from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ACTION, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordinatorRequest, FindCoordinatorResponse
@@ -66,18 +65,6 @@ class FindCoordinatorApi:
         self._image = image
         self._coordinators = {GROUP_KEY_TYPE: groups, TRANSACTION_KEY_TYPE: transactions, SHARE_KEY_TYPE: share_state}
         self._node_id = node_id
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.FIND_COORDINATOR,
-                0,
-                6,
-                self.find_coordinator,
-                permissions=(*_PERMISSIONS.values(), CLUSTER_ACTION),
-            ),
-        )
 
     async def find_coordinator(
         self, request: FindCoordinatorRequest, context: RequestContext

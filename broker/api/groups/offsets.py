@@ -46,7 +46,7 @@ from odradek.broker.coordinator.group.offsets import (
 )
 from odradek.broker.coordinator.group.shard import NO_RETENTION_TIME, CommitRequest, OffsetCommitEntry
 from odradek.broker.metadata.image import MetadataImage, TopicImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import (
@@ -57,7 +57,6 @@ from odradek.broker.security.acl import (
     TOPIC_READ,
     TRANSACTIONAL_ID_WRITE,
 )
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.offset_commit import (
@@ -131,7 +130,8 @@ class _Requester(NamedTuple):
     member_epoch: int = -1
 
 
-def _fetches_all_topics(request: OffsetFetchRequest) -> bool:
+def fetches_all_topics(request: OffsetFetchRequest) -> bool:
+    """Return whether a request asks for all committed offsets of a group."""
     return request.topics is None or any(group.topics is None for group in request.groups)
 
 
@@ -146,20 +146,6 @@ class GroupOffsetsApi:
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(ApiKey.OFFSET_COMMIT, 2, 10, self.offset_commit, permissions=(GROUP_READ, TOPIC_READ)),
-            Route(
-                ApiKey.OFFSET_FETCH,
-                1,
-                10,
-                self.offset_fetch,
-                permissions=(GROUP_DESCRIBE, TOPIC_DESCRIBE),
-                is_listing=_fetches_all_topics,
-            ),
-        )
 
     # -- commit -----------------------------------------------------------------------------------------------------
 
@@ -440,11 +426,6 @@ class TxnOffsetCommitApi:
         self._coordinator = coordinator
         self._image = image
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        permissions = (TRANSACTIONAL_ID_WRITE, GROUP_READ, TOPIC_READ)
-        return (Route(ApiKey.TXN_OFFSET_COMMIT, 0, 5, self.txn_offset_commit, permissions=permissions),)
-
     async def txn_offset_commit(
         self, request: TxnOffsetCommitRequest, context: RequestContext
     ) -> TxnOffsetCommitResponse:
@@ -545,10 +526,6 @@ class OffsetDeleteApi:
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (Route(ApiKey.OFFSET_DELETE, 0, 0, self.offset_delete, permissions=(GROUP_DELETE, TOPIC_READ)),)
 
     async def offset_delete(self, request: OffsetDeleteRequest, context: RequestContext) -> OffsetDeleteResponse:
         """Delete offsets of partitions that no member of the group subscribes to."""

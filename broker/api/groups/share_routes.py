@@ -8,20 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import RequestContext, Route
-from odradek.broker.security.acl import GROUP_DELETE, GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, TOPIC_READ
-from odradek.protocol.api_keys import VERSIONS, ApiKey
+from odradek.broker.network.route import RequestContext
 
 if TYPE_CHECKING:
     from odradek.broker.api.groups.share import ShareGroupApi
-
-_PERMISSIONS = {
-    ApiKey.SHARE_GROUP_HEARTBEAT: (GROUP_READ, TOPIC_DESCRIBE),
-    ApiKey.SHARE_GROUP_DESCRIBE: (GROUP_DESCRIBE, TOPIC_DESCRIBE),
-    ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS: (GROUP_DESCRIBE, TOPIC_DESCRIBE),
-    ApiKey.ALTER_SHARE_GROUP_OFFSETS: (GROUP_READ, TOPIC_READ),
-    ApiKey.DELETE_SHARE_GROUP_OFFSETS: (GROUP_DELETE, TOPIC_READ),
-}
 
 
 class ShareGroupRoutes:
@@ -36,21 +26,8 @@ class ShareGroupRoutes:
         self._coordinator = coordinator
         self._image = image
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return tuple(
-            Route(
-                key,
-                VERSIONS[key].min_version,
-                VERSIONS[key].max_version,
-                self._handle,
-                permissions=permissions,
-                is_listing=GROUP_DESCRIBE in permissions,
-            )
-            for key, permissions in _PERMISSIONS.items()
-        )
-
-    def _handle(self, request: Any, context: RequestContext) -> Any:
+    def handle_share_group(self, request: Any, context: RequestContext) -> Any:
+        """Handle any of the share group APIs."""
         return getattr(self._api, request.API_KEY.name.lower())(request, context)
 
     @cached_property

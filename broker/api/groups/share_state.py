@@ -14,14 +14,14 @@ import asyncio
 from itertools import islice
 from typing import Any
 
-from odradek.broker.coordinator.share.coordinator import OPERATIONS, ShareCoordinator
+from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, gather_sliced
 from odradek.broker.security.acl import CLUSTER_ACTION
-from odradek.protocol.api_keys import VERSIONS, ApiKey
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES
@@ -58,14 +58,7 @@ class ShareStateApi:
     def __init__(self, coordinator: ShareCoordinator) -> None:
         self._coordinator = coordinator
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return tuple(
-            Route(key, 0, VERSIONS[key].max_version, self.handle, permissions=(CLUSTER_ACTION,), is_quota_exempt=True)
-            for key in OPERATIONS
-        )
-
-    async def handle(self, request: Any, context: RequestContext) -> Any:
+    async def handle_share_state(self, request: Any, context: RequestContext) -> Any:
         """Run the request's operation on each of its share-partitions."""
         api_key = request.API_KEY
         messages, is_authorized = load_messages(api_key), context.is_authorized(CLUSTER_ACTION)

@@ -38,7 +38,7 @@ from odradek.broker.api.produce.transactions import (
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, REMOTE_LOG_METADATA
-from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.errors import (
@@ -53,16 +53,10 @@ from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import (
     ProduceBatch,
     ProduceCall,
-    collect_produce_error_codes,
-    decode_produce_request,
-    encode_produce_response,
-    iter_produce_errors,
-    to_message_if_slow,
 )
 from odradek.protocol.messages.produce import (
     BatchIndexAndErrorMessage,
@@ -144,19 +138,6 @@ class _Progress:
                 append.records = memoryview(bytearray(append.records))
 
 
-def build_produce_route(handler: Handler) -> Route:
-    """Return the Produce route with `handler` as its handler."""
-    codec = RouteCodec(
-        decode_produce_request,
-        encode_produce_response,
-        collect_produce_error_codes,
-        to_message_if_slow,
-        iter_produce_errors,
-    )
-    permissions = (TOPIC_WRITE, TRANSACTIONAL_ID_WRITE)
-    return Route(ApiKey.PRODUCE, 0, 13, handler, permissions, codec, reject_below_version=3, is_pipelined=True)
-
-
 class ProduceApi:
     """Handles Produce.
 
@@ -194,10 +175,6 @@ class ProduceApi:
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
         self.on_rejected: Callable[[ProduceBatch, memoryview | None, Exception], Exception] = _keep_error
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (build_produce_route(self.produce),)
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from odradek.broker.network.route import RequestContext, Route, RouteCodec
-from odradek.broker.security.acl import GROUP_READ, TOPIC_READ
+from odradek.broker.network.route import RequestContext, RouteCodec
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.headers import encode_response_frame
@@ -37,16 +36,6 @@ class ShareFetchRoutes:
         self._create_handler = create_handler
         self._handler: ShareFetchHandler | None = None
 
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        permissions = GROUP_READ, TOPIC_READ
-        # The default codec cannot send regions.
-        codec = RouteCodec(_decode_request, _encode_response, _collect_error_codes, iter_errors=_iter_errors)
-        return (
-            Route(ApiKey.SHARE_FETCH, 1, 2, self._share_fetch, permissions, codec),
-            Route(ApiKey.SHARE_ACKNOWLEDGE, 1, 2, self._share_acknowledge, permissions),
-        )
-
     def stop(self) -> None:
         """Discard the sessions. Called at shutdown."""
         if self._handler is not None:
@@ -57,10 +46,12 @@ class ShareFetchRoutes:
             self._handler = self._create_handler()
         return self._handler
 
-    def _share_fetch(self, request: Any, context: RequestContext) -> Any:
+    def share_fetch(self, request: Any, context: RequestContext) -> Any:
+        """Handle ShareFetch."""
         return self._get_handler().share_fetch(request, context)
 
-    def _share_acknowledge(self, request: Any, context: RequestContext) -> Any:
+    def share_acknowledge(self, request: Any, context: RequestContext) -> Any:
+        """Handle ShareAcknowledge."""
         return self._get_handler().share_acknowledge(request, context)
 
 
@@ -83,3 +74,7 @@ def _iter_errors(response: Any) -> Iterator[tuple[int, str | bytes]]:
         for partition in topic.partitions:
             for code in filter(None, (partition.error_code, partition.acknowledge_error_code)):
                 yield code, topic.topic_id
+
+
+SHARE_FETCH_CODEC = RouteCodec(_decode_request, _encode_response, _collect_error_codes, iter_errors=_iter_errors)
+"""The default codec cannot send regions."""

@@ -22,9 +22,8 @@ from odradek.broker.api.telemetry.subscriptions import (
     TelemetryRequestError,
 )
 from odradek.broker.metadata.image import CLIENT_METRICS_RESOURCE, MetadataImage
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.executors import Executors
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.get_telemetry_subscriptions import (
     GetTelemetrySubscriptionsRequest,
@@ -71,13 +70,6 @@ class TelemetryApi:
         # A new image reuses the configs mapping if no config changed, so an `is` comparison detects changes.
         self._last_configs: object = None
         self._subscription_configs: dict[str, Mapping[str, str]] = {}
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (  # every client may report its own metrics (KIP-714)
-            Route(ApiKey.GET_TELEMETRY_SUBSCRIPTIONS, 0, 0, self.get_telemetry_subscriptions, permissions=()),
-            Route(ApiKey.PUSH_TELEMETRY, 0, 0, self.push_telemetry, permissions=()),
-        )
 
     async def get_telemetry_subscriptions(
         self, request: GetTelemetrySubscriptionsRequest, context: RequestContext

@@ -29,7 +29,7 @@ from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator, TransactionFilter
 from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.metadata.topic_names import check_topic_name
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import gather_sliced, sliced
@@ -40,7 +40,6 @@ from odradek.broker.security.acl import (
     TOPIC_READ,
     TRANSACTIONAL_ID_DESCRIBE,
 )
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import list_transactions
@@ -85,27 +84,6 @@ class TransactionAdminApi:
 
     def __init__(self, coordinator: TransactionCoordinator) -> None:
         self._coordinator = coordinator
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.DESCRIBE_TRANSACTIONS,
-                0,
-                0,
-                self.describe_transactions,
-                permissions=(TRANSACTIONAL_ID_DESCRIBE, TOPIC_DESCRIBE),
-                is_listing=True,
-            ),
-            Route(
-                ApiKey.LIST_TRANSACTIONS,
-                0,
-                2,
-                self.list_transactions,
-                permissions=(TRANSACTIONAL_ID_DESCRIBE,),
-                is_listing=True,
-            ),
-        )
 
     async def describe_transactions(
         self, request: DescribeTransactionsRequest, context: RequestContext
@@ -193,20 +171,6 @@ class PartitionTransactionsApi:
     def __init__(self, partitions: PartitionManager, marker_appender: LocalMarkerAppender) -> None:
         self._partitions = partitions
         self._marker_appender = marker_appender
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.WRITE_TXN_MARKERS,
-                1,
-                2,
-                self.write_txn_markers,
-                permissions=(CLUSTER_ALTER, CLUSTER_ACTION),
-                is_quota_exempt=True,
-            ),
-            Route(ApiKey.DESCRIBE_PRODUCERS, 0, 0, self.describe_producers, permissions=(TOPIC_READ,), is_listing=True),
-        )
 
     # --- producers ---
 

@@ -28,7 +28,7 @@ from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManage
 from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
 from odradek.broker.security.acl import (
     CLUSTER_ACTION,
@@ -37,7 +37,6 @@ from odradek.broker.security.acl import (
     TOPIC_WRITE,
     TRANSACTIONAL_ID_WRITE,
 )
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_offsets_to_txn import AddOffsetsToTxnRequest, AddOffsetsToTxnResponse
@@ -80,26 +79,6 @@ class TransactionsApi:
         self._coordinator = coordinator
         self._group_coordinator = group_coordinator
         self._image = image
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        return (
-            Route(
-                ApiKey.ADD_PARTITIONS_TO_TXN,
-                0,
-                5,
-                self.add_partitions_to_txn,
-                permissions=(TRANSACTIONAL_ID_WRITE, TOPIC_WRITE, CLUSTER_ACTION),
-            ),
-            Route(
-                ApiKey.ADD_OFFSETS_TO_TXN,
-                0,
-                4,
-                self.add_offsets_to_txn,
-                permissions=(TRANSACTIONAL_ID_WRITE, GROUP_READ),
-            ),
-            Route(ApiKey.END_TXN, 0, 5, self.end_txn, permissions=(TRANSACTIONAL_ID_WRITE,)),
-        )
 
     # -- partitions -------------------------------------------------------------------------------------------------
 
@@ -264,11 +243,6 @@ class InitProducerIdApi:
     def __init__(self, producer_ids: ProducerIdManager, coordinator: TransactionCoordinator) -> None:
         self._producer_ids = producer_ids
         self._coordinator = coordinator
-
-    def routes(self) -> tuple[Route, ...]:
-        """Return the routes for the APIs that this handler serves."""
-        permissions = (TRANSACTIONAL_ID_WRITE, TOPIC_WRITE, CLUSTER_IDEMPOTENT_WRITE)
-        return (Route(ApiKey.INIT_PRODUCER_ID, 0, 5, self.init_producer_id, permissions=permissions),)
 
     async def init_producer_id(self, request: InitProducerIdRequest, context: RequestContext) -> InitProducerIdResponse:
         """Assign a producer id and epoch."""

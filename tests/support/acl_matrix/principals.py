@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from odradek.broker.api.controller_listener import build_controller_handler_table
-from odradek.broker.api.docs import documented_routes
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import Route
 from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, Permission, ResourceType
@@ -15,12 +15,11 @@ from tests.support.acl_matrix import requests
 
 ADMIN, NOBODY, EVERYTHING, DESCRIBE_ONLY, MINIMAL = "admin", "nobody", "all", "describe", "literal"
 
-_BROKER_ROUTES = documented_routes()
 ROUTES = {
     (listener, key.name.lower()): route
     for listener, routes in (
-        ("broker", _BROKER_ROUTES),
-        ("controller", build_controller_handler_table(_BROKER_ROUTES, MetadataImage, 1)),
+        ("broker", ROUTES),
+        ("controller", build_controller_handler_table(ROUTES, MetadataImage, 1)),
     )
     for key, route in routes.items()
     if key not in (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)

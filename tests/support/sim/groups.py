@@ -14,6 +14,7 @@ from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
@@ -281,7 +282,7 @@ class GroupRig:
             GroupAdminApi(self.coordinator),
             ShareGroupRoutes(self.coordinator, self.image),
         )
-        self.routes = {route.api_key: route for api in handlers for route in api.routes()}
+        self.routes = build_handler_table(handlers)
         if is_started:
             self.coordinator.update_leadership(partition_count, range(partition_count))
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, NamedTuple
 
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.transactions.admin import TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
@@ -164,7 +165,7 @@ class TransactionRig:
             TransactionAdminApi(self.coordinator),
             FindCoordinatorApi(self.groups.coordinator, self.coordinator, NODE_ID, self.image, StubCoordinator()),
         )
-        self.routes = {route.api_key: route for api in handlers for route in api.routes()}
+        self.routes = build_handler_table(handlers)
         if is_started:
             self.coordinator.update_leadership(partition_count, range(partition_count))
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
 from odradek.broker.metadata.controller.quorum_controller import QuorumController, SnapshotPolicy
 from odradek.broker.metadata.controller.topics import TopicControlContext
@@ -134,7 +135,7 @@ def send_request() -> SendRequest:
         request_quotas: RequestQuotas | None = None,
         authorizer: StandardAuthorizer | None = None,
     ) -> Any:
-        route = next(route for route in handler.routes() if route.api_key == request.API_KEY)
+        route = build_handler_table([handler])[request.API_KEY]
         assert route.supports(version)
         context = RequestContext(1, listener, "127.0.0.1", int(request.API_KEY), version, 7, "test")
         context.request_quotas, context.authorizer = request_quotas, authorizer

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.api.docs import documented_routes, render_apis
+from odradek.broker.api.docs import render_apis
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.monitoring.collectors.docs import render_metrics
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
@@ -38,4 +39,4 @@ def test_advertised_apis_match_documentation(shared_broker: BrokerProcess, is_re
         (size,) = struct.unpack(">i", stream.read(4))
         response = decode(ApiVersionsResponse, 0, stream.read(size)[4:])
     advertised = {row.api_key: (row.min_version, row.max_version) for row in response.api_keys}
-    assert advertised == {int(key): (item.min_version, item.max_version) for key, item in documented_routes().items()}
+    assert advertised == {int(key): (item.min_version, item.max_version) for key, item in ROUTES.items()}

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, MAX_LARGE_REQUESTS, RequestDispatcher
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.network.connection import CloseConnection, PendingRequest
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
@@ -500,7 +501,10 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
     async def run_inline(call: Callable[[], Any]) -> Any:
         return call()
 
-    routes = {key: Route(key, 0, 4, handle, ()) for key in (ApiKey.SYNC_GROUP, ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)}
+    routes = {
+        key: replace(ROUTES[key], handler=handle)
+        for key in (ApiKey.SYNC_GROUP, ApiKey.LIST_GROUPS, ApiKey.API_VERSIONS)
+    }
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
     sync = to_frame(build_request(SyncGroupRequest, {("assignments",): MAX_INLINE_ELEMENTS + 1}, str), 4)[4:]
     frames = [sync] * MAX_LARGE_REQUESTS + [LARGE_LIST_GROUPS]
@@ -519,7 +523,7 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
     async def join(request: Any, context: RequestContext) -> None:
         await rebalance.wait()
 
-    routes = {key: Route(key, 0, 4, join, ()) for key in (api_key, ApiKey.API_VERSIONS)}
+    routes = {key: replace(ROUTES[key], handler=join) for key in (api_key, ApiKey.API_VERSIONS)}
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0)
     data = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
     if api_key is ApiKey.JOIN_GROUP:

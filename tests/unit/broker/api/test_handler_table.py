@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.docs import documented_routes
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.versions import build_handler_table
+from odradek.broker.api.routes import ROUTES, build_handler_table
 from odradek.broker.coordinator import errors as coordinator_errors
 from odradek.broker.network.route import Route
 from odradek.broker.partition import errors as partition_errors
@@ -22,16 +21,8 @@ from tests.support.partition_host import request_context
 async def _handler(request: Any, context: Any) -> None: ...
 
 
-class FakeHandler:
-    def __init__(self, *routes: Route) -> None:
-        self._routes = routes
-
-    def routes(self) -> tuple[Route, ...]:
-        return self._routes
-
-
 def test_every_served_version_is_declared() -> None:
-    validate_route_versions(documented_routes())
+    validate_route_versions(ROUTES)
 
 
 @pytest.mark.parametrize(("first", "last"), [(2, 13), (3, 14), (9, 8)])
@@ -40,27 +31,34 @@ def test_version_without_schema_is_detected(first: int, last: int) -> None:
         validate_route_versions({ApiKey.PRODUCE: Route(ApiKey.PRODUCE, first, last, _handler, ())})
 
 
+class FetchHandler:
+    def fetch(self, request: Any, context: Any) -> None: ...
+
+
+class ProduceHandler:
+    def produce(self, request: Any, context: Any) -> None: ...
+
+
 def test_no_key_is_served_twice() -> None:
-    route = Route(ApiKey.FETCH, 4, 18, _handler, ())
     with pytest.raises(ValueError, match="FETCH"):
-        build_handler_table((FakeHandler(route), FakeHandler(route)))
+        build_handler_table((FetchHandler(), FetchHandler()))
 
 
-def test_table_is_sorted_by_key() -> None:
-    table = build_handler_table(
-        (FakeHandler(Route(ApiKey.FETCH, 4, 18, _handler, ())), FakeHandler(Route(ApiKey.PRODUCE, 0, 13, _handler, ())))
-    )
-    assert list(table) == [ApiKey.PRODUCE, ApiKey.FETCH]
+def test_table_is_bound_and_sorted_by_key() -> None:
+    fetch, produce = FetchHandler(), ProduceHandler()
+    handlers = [(key, route.handler) for key, route in build_handler_table((fetch, produce)).items()]
+    assert handlers == [(ApiKey.PRODUCE, produce.produce), (ApiKey.FETCH, fetch.fetch)]
+    assert list(ROUTES) == sorted(ROUTES)
 
 
 def test_controller_only_apis_are_not_advertised() -> None:
-    assert not CONTROLLER_ONLY_APIS & documented_routes().keys()
+    assert not CONTROLLER_ONLY_APIS & ROUTES.keys()
 
 
 def test_only_produce_advertises_rejected_versions() -> None:
-    differing = [key for key, route in documented_routes().items() if route.reject_below_version >= 0]
+    differing = [key for key, route in ROUTES.items() if route.reject_below_version >= 0]
     assert differing == [ApiKey.PRODUCE]
-    produce = documented_routes()[ApiKey.PRODUCE]
+    produce = ROUTES[ApiKey.PRODUCE]
     assert [produce.supports(version) for version in (0, 2, 3, 13, 14)] == [False, False, True, True, False]
 
 

@@ -1,5 +1,6 @@
 import pytest
 
+from odradek.broker.api.routes import ROUTES
 from odradek.broker.api.versions import MAX_SOFTWARE_INFO_LENGTH, ApiVersionsApi
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
@@ -19,7 +20,7 @@ def create_api(image: MetadataImage = IMAGE) -> ApiVersionsApi:
     api = ApiVersionsApi(lambda: table, image_of(image))
     table[ApiKey.METADATA] = Route(ApiKey.METADATA, 0, 13, noop_handler, ())
     table[ApiKey.PRODUCE] = Route(ApiKey.PRODUCE, 0, 13, noop_handler, (), reject_below_version=3)
-    table[ApiKey.API_VERSIONS] = api.routes()[0]
+    table[ApiKey.API_VERSIONS] = ROUTES[ApiKey.API_VERSIONS]
     return api
 
 

@@ -10,6 +10,7 @@ from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK, FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.route import TIME_SLICE_NS, Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
@@ -31,7 +32,9 @@ async def test_half_close_cancels_only_a_fetch_that_may_wait(
     monkeypatch.setattr("odradek.broker.api.fetch.handler.monotonic_ns", count(0, TIME_SLICE_NS).__next__)
     hosted.create("t", PARTITION_COUNT)
     sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
-    (route,) = FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20).routes()
+    (route,) = build_handler_table(
+        [FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20)]
+    ).values()
     routes = {
         ApiKey.FETCH: route,
         ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: None, ()),

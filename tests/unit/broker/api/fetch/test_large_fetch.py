@@ -7,6 +7,7 @@ from odradek.broker.api.dispatcher import MAX_LARGE_REQUESTS, RequestDispatcher
 from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP, FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.route import TIME_SLICE_NS, Route
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.quota.clients import ClientQuotas
@@ -26,7 +27,9 @@ class Server:
     def __init__(self, hosted):
         self.requests = []
         sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
-        (route,) = FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20).routes()
+        (route,) = build_handler_table(
+            [FetchApi(hosted.manager, hosted.image, sessions, LeaderHints(hosted.image), 1 << 20)]
+        ).values()
         routes = {ApiKey.FETCH: route, ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda *_: None, ())}
         quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
         self.dispatcher = RequestDispatcher(routes, BrokerStats(), quotas, lambda: 0, self.decode)

@@ -13,6 +13,7 @@ import pytest
 from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.connection import CloseConnection
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.quota.clients import ClientQuotas
@@ -51,7 +52,7 @@ class FakeConnection:
         verifier = ScriptedVerifier(hosted.manager)
         leaders, internal = LeaderHints(hosted.image), frozenset({"__internal"})
         self.api = ProduceApi(hosted.manager, hosted.image, leaders, self.pools, verifier, internal, hosted.clock)
-        (route,) = self.api.routes()
+        (route,) = build_handler_table([self.api]).values()
         routes = {
             ApiKey.PRODUCE: route,
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce, ()),

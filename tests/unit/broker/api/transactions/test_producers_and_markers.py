@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from odradek.broker.api import clustered
+from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.cluster.peers.transactions import MarkerRouter
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
@@ -47,7 +48,7 @@ class TransactionsHarness:
         api = PartitionTransactionsApi(hosted.manager, appender := LocalMarkerAppender(hosted.manager))
         if is_clustered:
             api = clustered.ClusteredPartitionTransactionsApi(hosted.manager, appender, lambda: self.image, 1)
-        self.routes = {route.api_key: route for route in api.routes()}
+        self.routes = build_handler_table([api])
 
     async def call(self, request: Any, version: int) -> Any:
         key = request.API_KEY

@@ -230,7 +230,9 @@ async def test_a_large_write_request_is_applied_in_steps(rig: Rig, row_count: in
     size = total // row_count
     rows = [messages.PartitionData(state_epoch=2, state_batches=batches[i : i + size]) for i in range(0, total, size)]
     request = messages.WriteShareGroupStateRequest(KEY.group_id, [messages.TopicData(KEY.topic_id, rows)])
-    write = asyncio.ensure_future(ShareStateApi(rig.coordinator).handle(request, RequestContext(1, LISTENER, "")))
+    write = asyncio.ensure_future(
+        ShareStateApi(rig.coordinator).handle_share_state(request, RequestContext(1, LISTENER, ""))
+    )
     [shard], count = rig.coordinator.shards(), 0
     while not write.done():
         await asyncio.sleep(0)
@@ -337,7 +339,7 @@ class LoopbackPeers:
         if self.request_count <= self.failure_count:
             raise PeerUnavailable
         request = decode(type(message), version, encode_bytes(message, version))
-        response = await self.api.handle(request, RequestContext(1, LISTENER, "127.0.0.1"))
+        response = await self.api.handle_share_state(request, RequestContext(1, LISTENER, "127.0.0.1"))
         return decode(type(response), version, encode_bytes(response, version))
 
 
