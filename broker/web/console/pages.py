@@ -58,7 +58,11 @@ class ConsolePages:
         self._pages: dict[str, PageHandler] = {
             "/": self._read_overview_page,
             "/status.json": self._read_overview_page,
-            **resources.PAGES,
+            "/topics": resources.show_topics,
+            "/topics/*": resources.show_topic,
+            "/topics/*/retention": resources.show_retention,
+            "/groups": resources.show_groups,
+            "/groups/*": resources.show_group,
             "/topics/*/records": records.read_list,
             "/topics/*/record": records.read_record,
         }

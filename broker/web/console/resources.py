@@ -8,7 +8,7 @@ from itertools import chain
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.settings import describe_settings
-from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
+from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.model import (
     GroupDetail,
     GroupRow,
@@ -268,12 +268,3 @@ async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQu
         if timestamp_ms is not None
     }
     return tuple(await collect(updated.get(row, row) for row in detail.offsets))
-
-
-PAGES: dict[str, PageHandler] = {
-    "/topics": show_topics,
-    "/topics/*": show_topic,
-    "/topics/*/retention": show_retention,
-    "/groups": show_groups,
-    "/groups/*": show_group,
-}
