@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
@@ -13,11 +12,14 @@ from odradek.broker.monitoring.metrics.table import PARTITION_LABELS, Labels, Me
 METRICS = MetricSet[LagMonitor]()
 
 
-class _Row(NamedTuple):
-    """A position in the parallel lists of a snapshot."""
+class _Row:
+    """A position in the parallel lists of a snapshot. A scrape creates thousands, and a NamedTuple is slower."""
 
-    snapshot: LagSnapshot
-    position: int
+    __slots__ = ("position", "snapshot")
+
+    def __init__(self, snapshot: LagSnapshot, position: int) -> None:
+        self.snapshot = snapshot
+        self.position = position
 
 
 def _list_rows(snapshot: LagSnapshot, label_values: Sequence[Labels]) -> Rows[_Row]:
