@@ -1,6 +1,9 @@
-"""A minimal synchronous Kafka client for the tools, with blocking sockets, timeouts and no threads.
+"""The Kafka client of the tools, the test fixture, the console and the brokers of a cluster.
 
-`ClusterClient` routes requests to brokers, leaders and coordinators and retries retriable errors. `BrokerConnection`
-wraps one socket and its negotiated API versions. All failures raise a `ClientError` with a one-line, user-facing
-message.
+- Without I/O: `connection_state` (framing, API versions, SASL), `requests` and `offset_reset`.
+- Blocking: `BrokerConnection` wraps one socket. `ClusterClient` routes requests to brokers, leaders and coordinators
+  and retries retriable errors. The producer, the consumer and the admin operations are built on it.
+- asyncio: `AsyncConnection`. Code in the broker does its own routing, because it has the metadata image.
+
+A `ClientError` has a one-line, user-facing message.
 """

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, TypeVar
 
-from odradek.broker.client.cluster import NO_LEADER, BrokerNode, ClusterMetadata, TopicPartition
+from odradek.broker.client.cluster import BrokerNode, ClusterMetadata, PartitionResult, TopicPartition
 from odradek.broker.client.config import (
     RETRY_BACKOFF_MAX_S,
     RETRY_BACKOFF_S,
@@ -44,9 +44,6 @@ T = TypeVar("T")
 GROUP_KEY_TYPE = 0
 """FindCoordinator key type for groups."""
 OFFLINE_ERRORS = (ErrorCode.LEADER_NOT_AVAILABLE, ErrorCode.KAFKA_STORAGE_ERROR)
-
-PartitionResult = tuple[TopicPartition, int, T]
-"""A (partition, error code, value) entry from a response."""
 
 
 class RetryBackoff:
@@ -260,7 +257,9 @@ class ClusterClient:
         backoff = self.new_backoff()
         while pending:
             failure: BrokerConnectionError | None = None
-            for leader, leader_partitions in self._group_by_leader(pending, outcomes).items():
+            by_leader, errors = self.fetch_metadata(sorted({tp.topic for tp in pending})).group_by_leader(pending)
+            outcomes.update((partition, (error, None)) for partition, error in errors.items())
+            for leader, leader_partitions in by_leader.items():
                 try:
                     response = self.request(build_request(leader_partitions), broker=leader)
                 except BrokerConnectionError as error:
@@ -282,29 +281,6 @@ class ClusterClient:
             if pending:
                 backoff.sleep()
         return outcomes
-
-    def _group_by_leader(
-        self, partitions: list[TopicPartition], outcomes: dict[TopicPartition, tuple[ResponseError | None, Any]]
-    ) -> dict[int, list[TopicPartition]]:
-        """Group partitions by leader, recording an error in `outcomes` for those without one."""
-        cluster = self.fetch_metadata(sorted({partition.topic for partition in partitions}))
-        by_leader: dict[int, list[TopicPartition]] = {}
-        for partition in partitions:
-            leader = cluster.leader(partition)
-            if leader != NO_LEADER:
-                by_leader.setdefault(leader, []).append(partition)
-            elif (denial := cluster.authorization_error(partition.topic)) is not None:
-                outcomes[partition] = denial, None
-            elif cluster.partition(partition) is not None:
-                outcomes[partition] = ResponseError(ErrorCode.LEADER_NOT_AVAILABLE), None
-            else:
-                outcomes[partition] = (
-                    UnknownPartitionError(
-                        ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Partition {partition} does not exist."
-                    ),
-                    None,
-                )
-        return by_leader
 
     # --- coordinators
 

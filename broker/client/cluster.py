@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, TypeVar
 
-from odradek.broker.client.errors import ResponseError, format_error_code
+from odradek.broker.client.errors import ResponseError, UnknownPartitionError, format_error_code
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
+
+T = TypeVar("T")
 
 NO_LEADER = -1
 
@@ -19,6 +22,18 @@ class TopicPartition(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.topic}-{self.partition}"
+
+
+PartitionResult = tuple[TopicPartition, int, T]
+"""A (partition, error code, value) entry from a response."""
+
+
+def group_by_topic(partitions: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
+    """Return the partition indexes by topic name, in their original order."""
+    indexes: dict[str, list[int]] = {}
+    for topic, index in partitions:
+        indexes.setdefault(topic, []).append(index)
+    return indexes
 
 
 class BrokerNode(NamedTuple):
@@ -77,6 +92,24 @@ class ClusterMetadata:
         """
         metadata = self.partition(partition)
         return NO_LEADER if metadata is None else metadata.leader_id
+
+    def group_by_leader(
+        self, partitions: Iterable[TopicPartition]
+    ) -> tuple[dict[int, list[TopicPartition]], dict[TopicPartition, ResponseError]]:
+        """Return the partitions by leader, and the error of each partition that has no leader."""
+        by_leader: dict[int, list[TopicPartition]] = {}
+        errors: dict[TopicPartition, ResponseError] = {}
+        for partition in partitions:
+            if (leader := self.leader(partition)) != NO_LEADER:
+                by_leader.setdefault(leader, []).append(partition)
+            elif (denial := self.authorization_error(partition.topic)) is not None:
+                errors[partition] = denial
+            elif self.partition(partition) is not None:
+                errors[partition] = ResponseError(ErrorCode.LEADER_NOT_AVAILABLE)
+            else:
+                message = f"Partition {partition} does not exist."
+                errors[partition] = UnknownPartitionError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
+        return by_leader, errors
 
     def partitions_for_topic(self, topic: str) -> list[TopicPartition]:
         """Return a topic's partitions in order, or an empty list if the topic is unknown.

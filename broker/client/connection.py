@@ -1,57 +1,34 @@
 """A blocking connection to one broker. Responses arrive in request order.
 
-The connection starts with an ApiVersions request in the latest version, repeated in an older version if the broker does
-not support it (KIP-35). Other requests use the latest version that both sides support, unless the caller sets a lower
-limit. The TLS handshake precedes version negotiation, and the SASL login follows it.
+The TLS handshake precedes version negotiation, and the SASL login follows it. Requests use the latest version that both
+sides support, unless the caller sets a lower limit.
 """
 
 from __future__ import annotations
 
 import math
 import socket
-import struct
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from odradek._version import VERSION
 from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.connection_state import ConnectionState, Exchange, InFlightRequest
 from odradek.broker.client.errors import (
     AuthenticationError,
     BrokerConnectionError,
     ClientError,
     ConnectionClosedError,
-    UnsupportedApiError,
-    format_error_code,
-    raise_for_error,
 )
-from odradek.broker.security.errors import LoginFailed, describe_error
-from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.serde import decode, encode
-from odradek.protocol.errors import ErrorCode, ProtocolError
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, unpack_size
-from odradek.protocol.messages import REQUESTS, RESPONSES
-from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
+from odradek.broker.security.errors import describe_error
+from odradek.protocol.headers import SIZE_PREFIX_BYTES
 
 if TYPE_CHECKING:
     from ssl import SSLContext
 
     from odradek.broker.security.sasl_client import SaslLogin
 
-CORRELATION_ID_BYTES = 4
-MAX_CORRELATION_ID = (1 << 31) - 1
-CLIENT_SOFTWARE_NAME = "odradek"
-REAUTHENTICATION_POINT = 0.85
-"""The fraction of a SASL session's lifetime after which the next request first renews the session (KIP-368)."""
-
-
-class InFlightRequest(NamedTuple):
-    """A request that is awaiting its response."""
-
-    api_key: ApiKey
-    version: int
-    correlation_id: int
+T = TypeVar("T")
 
 
 class BrokerConnection:
@@ -76,18 +53,16 @@ class BrokerConnection:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._config = config
         self._socket = _connect(host, port, self.address, config.connect_timeout_s)
-        self._last_correlation_id = 0
+        self._state = ConnectionState(self.address, config)
         self._in_flight: deque[InFlightRequest] = deque()  # oldest first
         self._early_responses: deque[Any] = deque()  # read before a re-authentication; oldest first
         self._reauthenticate_at_s = math.inf
         self._has_served_request = False
         self.request_count = 0  # excludes version negotiation and the first login
-        self.api_versions: dict[int, tuple[int, int]] = {}
         try:
             if config.ssl_context is not None:
                 self._start_tls(config.ssl_context)
-            apis = self._negotiate_versions().api_keys
-            self.api_versions = {api.api_key: (api.min_version, api.max_version) for api in apis}
+            self._negotiate_versions()
             if config.sasl is not None:
                 self._authenticate(config.sasl)
         except BaseException:
@@ -99,17 +74,10 @@ class BrokerConnection:
         """Close the socket."""
         self._socket.close()
 
-    def latest_usable_version(self, api_key: ApiKey, max_version: int | None = None) -> int:
-        """Return the latest API version that both sides support, or raise UnsupportedApiError."""
-        client_versions = VERSIONS[api_key]
-        broker_min, broker_max = self.api_versions.get(api_key, (0, -1))
-        version = min(
-            broker_max,
-            client_versions.max_version if max_version is None else min(client_versions.max_version, max_version),
-        )
-        if version < max(broker_min, client_versions.min_version):
-            raise UnsupportedApiError(f"{self.address} supports no compatible version of {api_key.name}")
-        return version
+    @property
+    def api_versions(self) -> dict[int, tuple[int, int]]:
+        """The broker's lowest and highest version by API key."""
+        return self._state.api_versions or {}
 
     def request(self, message: Any, *, max_version: int | None = None, timeout_s: float | None = None) -> Any:
         """Send a request and return its response. See `ClusterClient.request` for arguments and errors."""
@@ -130,10 +98,11 @@ class BrokerConnection:
         """
         if self._config.sasl is not None and self._config.now_s() >= self._reauthenticate_at_s:
             while self._in_flight:
-                self._early_responses.append(self._receive_response(self._config.request_timeout_s))
+                self._early_responses.append(self._receive_response(self._in_flight.popleft()))
             self._authenticate(self._config.sasl)
-        api_key: ApiKey = message.API_KEY
-        self._send(message, self.latest_usable_version(api_key, max_version), expect_response)
+        in_flight = self._send(message, self._state.latest_usable_version(message.API_KEY, max_version))
+        if expect_response:
+            self._in_flight.append(in_flight)
 
     def receive(self, *, timeout_s: float | None = None) -> Any:
         """Return the response to the oldest in-flight request.
@@ -147,7 +116,7 @@ class BrokerConnection:
         if self._early_responses:
             return self._early_responses.popleft()
         try:
-            response = self._receive_response(self._config.request_timeout_s if timeout_s is None else timeout_s)
+            response = self._receive_response(self._in_flight.popleft(), timeout_s)
         except ConnectionClosedError as failure:
             if self._has_served_request or self._config.sasl is not None:
                 raise
@@ -156,7 +125,7 @@ class BrokerConnection:
         self._has_served_request = True
         return response
 
-    # --- security
+    # --- connection setup
 
     def _start_tls(self, context: SSLContext) -> None:
         try:
@@ -190,99 +159,45 @@ class BrokerConnection:
                 f"{self.address} rejected the TLS handshake: {describe_error(error)}{hint}"
             ) from error
 
-    def _authenticate(self, login: SaslLogin) -> None:
-        """Log in or renew the session. No request may be in flight."""
-        exchange = login.start()
-        token = next(exchange)  # may fetch an access token, so it comes before the handshake
-        started_s = self._config.now_s()
-        handshake = self._request_sasl(REQUESTS[ApiKey.SASL_HANDSHAKE](mechanism=login.mechanism))
-        if handshake.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM:
-            raise AuthenticationError(
-                f"{self.address} does not accept SASL mechanism {login.mechanism}; "
-                f"enabled mechanisms: {', '.join(handshake.mechanisms)}"
-            )
-        if handshake.error_code and self._reauthenticate_at_s != math.inf:
-            # Kafka allows one re-authentication per second, but a new connection can log in.
-            raise BrokerConnectionError(f"{self.address} refused to renew the SASL session")
-        if handshake.error_code:
-            raise AuthenticationError(f"{self.address} is not a SASL listener (check security.protocol)")
-        while True:
-            response = self._request_sasl(REQUESTS[ApiKey.SASL_AUTHENTICATE](auth_bytes=token))
-            if response.error_code:
-                reason = " ".join((response.error_message or format_error_code(response.error_code)).split())
-                raise AuthenticationError(f"SASL {login.mechanism} login to {self.address} failed: {reason}")
-            try:
-                token = exchange.send(bytes(response.auth_bytes))
-            except StopIteration:
-                break
-            except LoginFailed as error:
-                raise AuthenticationError(str(error)) from error
-        lifetime_s = response.session_lifetime_ms / 1000
-        self._reauthenticate_at_s = started_s + lifetime_s * REAUTHENTICATION_POINT if lifetime_s > 0 else math.inf
-
-    def _request_sasl(self, message: Any) -> Any:
-        self._send(message, self.latest_usable_version(message.API_KEY), expect_response=True)
-        return self._receive_response(self._config.request_timeout_s)
-
-    # --- versions
-
-    def _negotiate_versions(self) -> ApiVersionsResponse:
-        request = ApiVersionsRequest(client_software_name=CLIENT_SOFTWARE_NAME, client_software_version=VERSION)
-        version = VERSIONS[ApiKey.API_VERSIONS].max_version
-        frame = self._request_api_versions(request, version)
-        response = self._decode(frame, self._in_flight.popleft())
-        if response.error_code == ErrorCode.UNSUPPORTED_VERSION:
-            apis = [api for api in response.api_keys if api.api_key == ApiKey.API_VERSIONS]
-            version = min(version, apis[0].max_version) if apis else 0
-            frame = self._request_api_versions(request, version)
-            response = self._decode(frame, self._in_flight.popleft())
-        raise_for_error(response.error_code)
-        assert isinstance(response, ApiVersionsResponse), "the response type matches the request"
-        return response
-
-    def _request_api_versions(self, request: ApiVersionsRequest, version: int) -> bytearray:
-        """Send ApiVersions. A failure here suggests that the peer is not a Kafka listener of this protocol."""
+    def _negotiate_versions(self) -> None:
         try:
-            self._send(request, version, expect_response=True)
-            return self._receive_frame(self._config.request_timeout_s)
-        except BrokerConnectionError as failure:
+            self._run(self._state.negotiate_versions())
+        except BrokerConnectionError as failure:  # the peer may not be a Kafka listener of this security protocol
             hint = self._handshake_hint()
             raise BrokerConnectionError(f"{failure.message} during version negotiation ({hint})") from failure
 
+    def _authenticate(self, login: SaslLogin) -> None:
+        started_s, is_renewal = self._config.now_s(), self._reauthenticate_at_s != math.inf
+        self._reauthenticate_at_s = started_s + self._run(self._state.authenticate(login, is_renewal=is_renewal))
+
+    def _run(self, exchange: Exchange[T]) -> T:
+        response = None
+        try:
+            while True:
+                response = self._receive_response(self._send(*exchange.send(response)))
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
     # --- frames
 
-    def _send(self, message: Any, version: int, expect_response: bool) -> None:
-        self._last_correlation_id = self._last_correlation_id % MAX_CORRELATION_ID + 1
-        header = encode_request_header(message.API_KEY, version, self._last_correlation_id, self._config.client_id)
-        # Reserve the size prefix and fill it in after encoding.
-        try:
-            chunks: list[Any] = encode(message, version, bytes(SIZE_PREFIX_BYTES) + header)
-        except struct.error as error:
-            raise ClientError(f"value out of range in {message.API_KEY.name}: {error}") from error
-        size = sum(map(len, chunks)) - SIZE_PREFIX_BYTES
-        chunks[0][:SIZE_PREFIX_BYTES] = size.to_bytes(SIZE_PREFIX_BYTES, "big")
+    def _send(self, message: Any, version: int) -> InFlightRequest:
+        frame, in_flight = self._state.encode_frame(message, version)
         self._socket.settimeout(self._config.request_timeout_s)
         try:
-            for chunk in chunks:
-                self._socket.sendall(chunk)
+            self._socket.sendall(frame)
         except OSError as error:
             self._raise_if_tls_rejected(error)
             raise BrokerConnectionError(f"lost connection to {self.address}: {describe_error(error)}") from error
         self.request_count += 1
-        if expect_response:
-            self._in_flight.append(InFlightRequest(message.API_KEY, version, self._last_correlation_id))
+        return in_flight
 
-    def _receive_response(self, timeout_s: float) -> Any:
-        in_flight = self._in_flight.popleft()
-        return self._decode(self._receive_frame(timeout_s), in_flight)
-
-    def _receive_frame(self, timeout_s: float) -> bytearray:
-        """Read a complete response frame under a single deadline."""
+    def _receive_response(self, in_flight: InFlightRequest, timeout_s: float | None = None) -> Any:
+        """Read a complete response under a single deadline."""
+        timeout_s = self._config.request_timeout_s if timeout_s is None else timeout_s
         deadline_s = self._config.now_s() + timeout_s
-        (size,) = unpack_size(self._receive_exactly(SIZE_PREFIX_BYTES, deadline_s, timeout_s))
-        if not CORRELATION_ID_BYTES <= size <= self._config.max_response_bytes:
-            raise BrokerConnectionError(f"{self.address} is not a Kafka broker: invalid response size {size}")
-        return self._receive_exactly(size, deadline_s, timeout_s)
+        size = self._state.decode_size(self._receive_exactly(SIZE_PREFIX_BYTES, deadline_s, timeout_s))
+        return self._state.decode_frame(self._receive_exactly(size, deadline_s, timeout_s), in_flight)
 
     def _receive_exactly(self, size: int, deadline_s: float, timeout_s: float) -> bytearray:
         data = bytearray(size)
@@ -302,23 +217,6 @@ class BrokerConnection:
                 raise ConnectionClosedError(f"{self.address} closed the connection")
             received += count
         return data
-
-    def _decode(self, frame: bytearray, in_flight: InFlightRequest) -> Any:
-        correlation_id = int.from_bytes(frame[:CORRELATION_ID_BYTES], "big", signed=True)
-        if correlation_id != in_flight.correlation_id:
-            raise BrokerConnectionError(f"{self.address} sent a response with an unexpected correlation id")
-        position = CORRELATION_ID_BYTES
-        version = in_flight.version
-        try:
-            if in_flight.api_key == ApiKey.API_VERSIONS:
-                # An UNSUPPORTED_VERSION response is encoded as version 0. The error code is always the first field.
-                code = int.from_bytes(frame[position : position + 2], "big", signed=True)
-                version = 0 if code == ErrorCode.UNSUPPORTED_VERSION else version
-            elif version >= VERSIONS[in_flight.api_key].flexible_since:
-                position = read_tags(frame, position, len(frame))[1]
-            return decode(RESPONSES[in_flight.api_key], version, frame, position)
-        except (ProtocolError, IndexError) as error:
-            raise BrokerConnectionError(f"{self.address} sent a malformed response: {error}") from error
 
 
 def _connect(host: str, port: int, address: str, timeout_s: float) -> socket.socket:

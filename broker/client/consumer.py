@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
-from odradek.broker.client.cluster import NO_LEADER, TopicPartition
+from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import (
     BrokerConnectionError,
     ClientError,
@@ -25,21 +25,16 @@ from odradek.broker.client.errors import (
     raise_for_error,
 )
 from odradek.broker.client.groups import commit_offsets, fetch_committed_offsets
-from odradek.broker.client.offsets import EARLIEST, LATEST, list_offsets
+from odradek.broker.client.offsets import list_offsets
+from odradek.broker.client.requests import MAX_FETCH_VERSION, READ_COMMITTED, READ_UNCOMMITTED, build_fetch, parse_fetch
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
-from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import TimestampType, has_valid_crc, iter_batches
 from odradek.protocol.records.control import AbortedBatchTracker
 from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.record import Record, iter_records
 
-READ_UNCOMMITTED = 0
-READ_COMMITTED = 1
-MAX_FETCH_VERSION = 12
-"""The last Fetch version that identifies topics by name."""
-FETCH_MIN_BYTES = 1
-FETCH_MAX_BYTES = 50 << 20
 MAX_PARTITION_FETCH_BYTES = 1 << 20
 """Kafka's default for `max.partition.fetch.bytes`. The broker still returns a first batch that is larger."""
 
@@ -105,12 +100,21 @@ def fetch(
     Raises:
         BrokerConnectionError: A leader is unreachable.
     """
-    by_leader, results = _group_by_leader(client, positions)
+    by_leader, errors = client.fetch_metadata(sorted({tp.topic for tp in positions})).group_by_leader(positions)
+    for error in errors.values():
+        if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+            raise error
+    results = [CompletedFetch(partition, [], positions[partition], error.code) for partition, error in errors.items()]
     connections = [client.connection(leader) for leader in by_leader]
     timeout_s = client.config.request_timeout_s + max_wait_ms / 1000
     try:
         for connection, partitions in zip(connections, by_leader.values(), strict=True):
-            request = _build_fetch_request({tp: positions[tp] for tp in partitions}, max_wait_ms, isolation_level)
+            request = build_fetch(
+                {tp: positions[tp] for tp in partitions},
+                partition_max_bytes=MAX_PARTITION_FETCH_BYTES,
+                max_wait_ms=max_wait_ms,
+                isolation_level=isolation_level,
+            )
             connection.send(request, max_version=MAX_FETCH_VERSION)
         responses = [connection.receive(timeout_s=timeout_s) for connection in connections]
     except ClientError:
@@ -118,51 +122,11 @@ def fetch(
             client.disconnect(leader)
         raise
     for connection, response in zip(connections, responses, strict=True):
-        for topic in response.responses:
-            for partition_data in topic.partitions:
-                partition = TopicPartition(topic.topic, partition_data.partition_index)
-                if partition not in positions:
-                    raise ClientError(f"{connection.address} returned unrequested partition {partition}")
-                results.append(_parse_partition_data(partition, partition_data, positions[partition], isolation_level))
+        for partition, partition_data in parse_fetch(response).items():
+            if partition not in positions:
+                raise ClientError(f"{connection.address} returned unrequested partition {partition}")
+            results.append(_parse_partition_data(partition, partition_data, positions[partition], isolation_level))
     return results
-
-
-def _group_by_leader(
-    client: ClusterClient, positions: Mapping[TopicPartition, int]
-) -> tuple[dict[int, list[TopicPartition]], list[CompletedFetch]]:
-    cluster = client.fetch_metadata(sorted({partition.topic for partition in positions}))
-    by_leader: dict[int, list[TopicPartition]] = {}
-    leaderless = []
-    for partition, offset in positions.items():
-        leader = cluster.leader(partition)
-        if leader != NO_LEADER:
-            by_leader.setdefault(leader, []).append(partition)
-            continue
-        if (denial := cluster.authorization_error(partition.topic)) is not None:
-            raise denial
-        is_known = cluster.partition(partition) is not None
-        code = ErrorCode.LEADER_NOT_AVAILABLE if is_known else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        leaderless.append(CompletedFetch(partition, [], offset, code))
-    return by_leader, leaderless
-
-
-def _build_fetch_request(
-    positions: Mapping[TopicPartition, int], max_wait_ms: int, isolation_level: int
-) -> FetchRequest:
-    topics: dict[str, FetchTopic] = {}
-    for (name, index), offset in positions.items():
-        topic = topics.setdefault(name, FetchTopic(topic=name, partitions=[]))
-        partition_data = FetchPartition(
-            partition=index, fetch_offset=offset, partition_max_bytes=MAX_PARTITION_FETCH_BYTES
-        )
-        topic.partitions.append(partition_data)
-    return FetchRequest(
-        max_wait_ms=max_wait_ms,
-        min_bytes=FETCH_MIN_BYTES,
-        max_bytes=FETCH_MAX_BYTES,
-        isolation_level=isolation_level,
-        topics=list(topics.values()),
-    )
 
 
 def _parse_partition_data(
@@ -532,9 +496,8 @@ class SimpleConsumer:
     def _look_up_offsets(self, partitions: list[TopicPartition], timestamp: int) -> dict[TopicPartition, int]:
         """Look up offsets by timestamp, omitting partitions with retriable errors such as no leader."""
         offsets = {}
-        timestamps = dict.fromkeys(partitions, timestamp)
         for partition, (error, offset) in list_offsets(
-            self._client, timestamps, isolation_level=self._isolation_level, wait_if_offline=False
+            self._client, partitions, timestamp, isolation_level=self._isolation_level, wait_if_offline=False
         ).items():
             if error is not None and not is_retriable(error.code):
                 raise error

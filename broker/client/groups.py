@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
-from odradek.broker.client.cluster import BrokerNode, TopicPartition
+from odradek.broker.client.cluster import BrokerNode, TopicPartition, group_by_topic
 from odradek.broker.client.errors import (
     ClientError,
     ResponseError,
@@ -14,34 +14,34 @@ from odradek.broker.client.errors import (
     raise_for_error,
     single_result,
 )
+from odradek.broker.client.requests import (
+    MAX_OFFSET_COMMIT_VERSION,
+    MAX_OFFSET_FETCH_VERSION,
+    OffsetAndMetadata,
+    build_offset_commit,
+    build_offset_fetch,
+    get_group_result,
+    parse_committed_offsets,
+    parse_offset_commit,
+)
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
 from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
-from odradek.protocol.messages.offset_commit import (
-    OffsetCommitRequest,
-    OffsetCommitRequestPartition,
-    OffsetCommitRequestTopic,
-)
 from odradek.protocol.messages.offset_delete import (
     OffsetDeleteRequest,
     OffsetDeleteRequestPartition,
     OffsetDeleteRequestTopic,
 )
-from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFetchRequestGroup
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment
 from odradek.protocol.stored.framing import decode_versioned
 
-CONSUMER_PROTOCOL_TYPE = "consumer"
-SIMPLE_GROUP_PROTOCOL_TYPE = ""
-"""Protocol type of a simple consumer group, which only commits offsets."""
+CONSUMER_PROTOCOL_TYPES = ("consumer", "")
+"""A simple consumer group, which only commits offsets, has an empty protocol type."""
 CLASSIC_GROUP_TYPE = "Classic"
 CONSUMER_MEMBER_TYPE = 1
 """Member type for the consumer protocol. Classic members have type 0."""
-MAX_OFFSET_FETCH_VERSION = 9
-MAX_OFFSET_COMMIT_VERSION = 9
-"""The last versions that identify topics by name. Later ones need a topic id, which a deleted topic lacks."""
 
 
 class ConsumerGroupListing(NamedTuple):
@@ -85,19 +85,11 @@ class ConsumerGroupDescription(NamedTuple):
     assignment_epoch: int | None = None
 
 
-class OffsetAndMetadata(NamedTuple):
-    """A committed offset. The leader epoch is -1 if none was committed."""
-
-    offset: int
-    leader_epoch: int
-    metadata: str
-
-
 def list_groups(
     client: ClusterClient,
     states: Iterable[str] = (),
     types: Iterable[str] = (),
-    protocol_types: Collection[str] = (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE),
+    protocol_types: Collection[str] = CONSUMER_PROTOCOL_TYPES,
 ) -> list[ConsumerGroupListing]:
     """List the groups on all brokers.
 
@@ -161,27 +153,16 @@ def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicP
     Raises:
         ResponseError: The coordinator returned a group-level error.
     """
-    request = OffsetFetchRequest(
-        group_id=group_id, topics=None, groups=[OffsetFetchRequestGroup(group_id=group_id, topics=None)]
-    )
     response = client.request_from_coordinator(
         GROUP_KEY_TYPE,
         group_id,
-        request,
-        get_error_codes=lambda response: [_extract_group_offsets(response).error_code],
+        build_offset_fetch(group_id),
+        get_error_codes=lambda response: [get_group_result(response).error_code],
         max_version=MAX_OFFSET_FETCH_VERSION,
     )
-    group_offsets = _extract_group_offsets(response)
-    raise_for_error(group_offsets.error_code)
-    committed = {
-        TopicPartition(topic.name, result.partition_index): OffsetAndMetadata(
-            result.committed_offset, result.committed_leader_epoch, result.metadata or ""
-        )
-        for topic in group_offsets.topics
-        for result in topic.partitions
-        if not result.error_code and result.committed_offset >= 0
-    }
-    return dict(sorted(committed.items()))
+    group = get_group_result(response)
+    raise_for_error(group.error_code)
+    return parse_committed_offsets(group)
 
 
 def commit_offsets(
@@ -204,24 +185,15 @@ def commit_offsets(
     Raises:
         ResponseError: The commit failed for at least one partition.
     """
-    topics: dict[str, OffsetCommitRequestTopic] = {}
-    for (name, index), offset in offsets.items():
-        topic = topics.setdefault(name, OffsetCommitRequestTopic(name=name, partitions=[]))
-        partition_data = OffsetCommitRequestPartition(
-            partition_index=index, committed_offset=offset, committed_metadata=""
-        )
-        topic.partitions.append(partition_data)
-    request = OffsetCommitRequest(
-        group_id=group_id,
-        member_id=member_id,
-        generation_id_or_member_epoch=member_epoch,
-        topics=list(topics.values()),
-    )
     response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group_id, request, get_error_codes=_partition_error_codes, max_version=MAX_OFFSET_COMMIT_VERSION
+        GROUP_KEY_TYPE,
+        group_id,
+        build_offset_commit(group_id, offsets, member_id=member_id, member_epoch=member_epoch),
+        get_error_codes=lambda response: [result.error_code for result in parse_offset_commit(response)],
+        max_version=MAX_OFFSET_COMMIT_VERSION,
     )
-    for code in _partition_error_codes(response):
-        raise_for_error(code)
+    for result in parse_offset_commit(response):
+        raise_for_error(result.error_code)
 
 
 def delete_offsets(
@@ -240,13 +212,14 @@ def delete_offsets(
     Raises:
         ResponseError: The whole request was rejected.
     """
-    topics: dict[str, OffsetDeleteRequestTopic] = {}
-    for name, index in partitions:
-        topic = topics.setdefault(name, OffsetDeleteRequestTopic(name=name, partitions=[]))
-        topic.partitions.append(OffsetDeleteRequestPartition(partition_index=index))
-    response = client.request_from_coordinator(
-        GROUP_KEY_TYPE, group_id, OffsetDeleteRequest(group_id=group_id, topics=list(topics.values()))
-    )
+    topics = [
+        OffsetDeleteRequestTopic(
+            name=name, partitions=[OffsetDeleteRequestPartition(partition_index=i) for i in indexes]
+        )
+        for name, indexes in group_by_topic(partitions).items()
+    ]
+    request = OffsetDeleteRequest(group_id=group_id, topics=topics)
+    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request)
     raise_for_error(response.error_code)
     return {
         TopicPartition(topic.name, result.partition_index): result.error_code
@@ -312,7 +285,7 @@ def _parse_consumer_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupD
 
 
 def _parse_classic_group(group: Any, coordinator: BrokerNode) -> ConsumerGroupDescription:
-    if group.protocol_type not in (CONSUMER_PROTOCOL_TYPE, SIMPLE_GROUP_PROTOCOL_TYPE):
+    if group.protocol_type not in CONSUMER_PROTOCOL_TYPES:
         raise ResponseError(
             ErrorCode.INCONSISTENT_GROUP_PROTOCOL,
             f"GroupId {group.group_id} is not a consumer group ({group.protocol_type}).",
@@ -360,12 +333,3 @@ def request_group(client: ClusterClient, group_id: str, request: Any) -> Any:
     group = single_result(response.groups)
     raise_for_error(group.error_code, group.error_message)
     return group
-
-
-def _extract_group_offsets(response: Any) -> Any:
-    """Return the single group's result from a batched or unbatched OffsetFetch response."""
-    return single_result(response.groups) if response.groups else response
-
-
-def _partition_error_codes(response: Any) -> list[int]:
-    return [partition.error_code for topic in response.topics for partition in topic.partitions]

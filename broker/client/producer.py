@@ -37,13 +37,11 @@ from odradek.broker.client.errors import (
     is_retriable,
     raise_for_error,
 )
+from odradek.broker.client.requests import ACKS_ALL, ACKS_NONE, build_produce, parse_produce
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
 from odradek.protocol.messages.produce import (
-    PartitionProduceData,
     PartitionProduceResponse,
-    ProduceRequest,
-    TopicProduceData,
 )
 from odradek.protocol.records.builder import build_batch, build_key_value_batch
 from odradek.protocol.records.partitioner import partition_for_key
@@ -53,8 +51,6 @@ KEY_CACHE_SIZE = 8192
 Headers = Sequence[tuple[str, bytes | None]]
 ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
 
-ACKS_ALL = -1
-ACKS_NONE = 0
 MAX_IN_FLIGHT = 5
 """Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
 RECORD_OVERHEAD_BYTES = 16
@@ -284,16 +280,12 @@ class TopicProducer:
         if self._retry_batches:
             self._retry_batches += batches  # queue after the pending retries to preserve ordering
             return
-        partition_data = [
-            PartitionProduceData(
-                index=batch.partition, records=batch.encode(self._producer_id_and_epoch, self._config.codec)
-            )
-            for batch in batches
-        ]
-        request = ProduceRequest(
-            acks=self._config.acks,
+        request = build_produce(
+            self._topic,
+            {batch.partition: batch.encode(self._producer_id_and_epoch, self._config.codec) for batch in batches},
             timeout_ms=int(self._client.config.request_timeout_s * 1000),
-            topic_data=[TopicProduceData(name=self._topic, topic_id=self._topic_id, partition_data=partition_data)],
+            topic_id=self._topic_id,
+            acks=self._config.acks,
         )
         expect_response = self._config.acks != ACKS_NONE
         try:
@@ -322,16 +314,15 @@ class TopicProducer:
             self._handle_disconnect(leader, failure)
             return
         batches = {batch.partition: batch for batch in self._in_flight[leader].popleft()}
-        for topic in response.responses:
-            for result in topic.partition_responses:
-                batch = batches.pop(result.index, None)
-                if batch is None:
-                    continue
-                batch.error_code, batch.error_message = result.error_code, _error_message(result)
-                if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
-                    self._complete_batches([*self._take_appended_retries(batch), batch])
-                else:
-                    self._handle_batch_error(batch)
+        for result in parse_produce(response):
+            batch = batches.pop(result.index, None)
+            if batch is None:
+                continue
+            batch.error_code, batch.error_message = result.error_code, _error_message(result)
+            if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
+                self._complete_batches([*self._take_appended_retries(batch), batch])
+            else:
+                self._handle_batch_error(batch)
         for batch in batches.values():
             batch.error_code, batch.error_message = (
                 ErrorCode.UNKNOWN_SERVER_ERROR,

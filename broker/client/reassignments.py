@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.cluster import TopicPartition, group_by_topic
 from odradek.broker.client.errors import format_error_code, raise_for_error
 from odradek.protocol.messages.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
@@ -40,11 +40,11 @@ def list_partition_reassignments(
     Raises:
         ResponseError: The controller rejected the request.
     """
-    topics: dict[str, ListPartitionReassignmentsTopics] = {}
-    for name, index in partitions or ():
-        topic = topics.setdefault(name, ListPartitionReassignmentsTopics(name=name, partition_indexes=[]))
-        topic.partition_indexes.append(index)
-    request = ListPartitionReassignmentsRequest(topics=None if partitions is None else list(topics.values()))
+    topics = [
+        ListPartitionReassignmentsTopics(name=name, partition_indexes=indexes)
+        for name, indexes in group_by_topic(partitions or ()).items()
+    ]
+    request = ListPartitionReassignmentsRequest(topics=None if partitions is None else topics)
     response = client.request_with_retries(request, broker=client.find_controller())
     raise_for_error(response.error_code, response.error_message)
     return {
@@ -110,14 +110,9 @@ def describe_replica_log_dirs(
     Raises:
         ResponseError: The broker rejected the request.
     """
-    topics: dict[str, DescribableLogDirTopic] = {}
-    dir_infos: dict[TopicPartition, ReplicaLogDirInfo] = {}
-    for partition in partitions:
-        dir_infos[partition] = ReplicaLogDirInfo()
-        topics.setdefault(partition.topic, DescribableLogDirTopic(topic=partition.topic)).partitions.append(
-            partition.partition
-        )
-    response = client.request_with_retries(DescribeLogDirsRequest(topics=list(topics.values())), broker=broker)
+    dir_infos = dict.fromkeys(partitions, ReplicaLogDirInfo())
+    topics = [DescribableLogDirTopic(topic=name, partitions=each) for name, each in group_by_topic(dir_infos).items()]
+    response = client.request_with_retries(DescribeLogDirsRequest(topics=topics), broker=broker)
     raise_for_error(response.error_code)
     for result in response.results:
         for topic in result.topics:
@@ -145,15 +140,12 @@ def alter_replica_log_dirs(
     Returns:
         The error code for each partition, 0 on success.
     """
-    dirs: dict[str, AlterReplicaLogDir] = {}
-    for partition, path in destinations.items():
-        topics = dirs.setdefault(path, AlterReplicaLogDir(path=path)).topics
-        topic = next((topic for topic in topics if topic.name == partition.topic), None)
-        if topic is None:
-            topic = AlterReplicaLogDirTopic(name=partition.topic)
-            topics.append(topic)
-        topic.partitions.append(partition.partition)
-    response = client.request(AlterReplicaLogDirsRequest(dirs=list(dirs.values())), broker=broker)
+    dirs = []
+    for path in dict.fromkeys(destinations.values()):
+        by_topic = group_by_topic(partition for partition, target in destinations.items() if target == path)
+        topics = [AlterReplicaLogDirTopic(name=name, partitions=indexes) for name, indexes in by_topic.items()]
+        dirs.append(AlterReplicaLogDir(path=path, topics=topics))
+    response = client.request(AlterReplicaLogDirsRequest(dirs=dirs), broker=broker)
     return {
         TopicPartition(topic.topic_name, result.partition_index): result.error_code
         for topic in response.results

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
 
 from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
 from odradek.broker.client.cluster import TopicPartition
@@ -15,20 +14,17 @@ from odradek.broker.client.groups import (
     flatten_assignment,
     request_group,
 )
-from odradek.protocol.messages import alter_share_group_offsets as alter
+from odradek.broker.client.requests import (
+    SharePartitionInfo,
+    build_alter_share_offsets,
+    build_describe_share_offsets,
+    parse_alter_share_offsets,
+    parse_share_offsets,
+)
 from odradek.protocol.messages import delete_share_group_offsets as delete
-from odradek.protocol.messages import describe_share_group_offsets as describe
 from odradek.protocol.messages.share_group_describe import ShareGroupDescribeRequest
 
 SHARE_PROTOCOL_TYPE = "share"
-
-
-class SharePartitionInfo(NamedTuple):
-    """A group's progress in one partition. None means unknown."""
-
-    leader_epoch: int | None
-    start_offset: int | None
-    lag: int | None
 
 
 def describe_share_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescription:
@@ -63,16 +59,7 @@ def list_share_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartit
     Raises:
         ResponseError: The coordinator returned a group-level error.
     """
-    wanted = describe.DescribeShareGroupOffsetsRequestGroup(group_id=group_id, topics=None)
-    group = request_group(client, group_id, describe.DescribeShareGroupOffsetsRequest(groups=[wanted]))
-    offsets = {
-        TopicPartition(topic.topic_name, each.partition_index): SharePartitionInfo(
-            *(None if min(n, each.start_offset) < 0 else n for n in (each.leader_epoch, each.start_offset, each.lag))
-        )
-        for topic in group.topics
-        for each in topic.partitions
-    }
-    return dict(sorted(offsets.items()))
+    return parse_share_offsets(request_group(client, group_id, build_describe_share_offsets(group_id)))
 
 
 def alter_share_offsets(client: ClusterClient, group_id: str, offsets: Mapping[TopicPartition, int]) -> None:
@@ -86,15 +73,8 @@ def alter_share_offsets(client: ClusterClient, group_id: str, offsets: Mapping[T
     Raises:
         ResponseError: The request failed for at least one partition.
     """
-    topics: dict[str, alter.AlterShareGroupOffsetsRequestTopic] = {}
-    for (name, index), offset in offsets.items():
-        topic = topics.setdefault(name, alter.AlterShareGroupOffsetsRequestTopic(topic_name=name, partitions=[]))
-        topic.partitions.append(
-            alter.AlterShareGroupOffsetsRequestPartition(partition_index=index, start_offset=offset)
-        )
-    request = alter.AlterShareGroupOffsetsRequest(group_id=group_id, topics=list(topics.values()))
-    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, request)
-    for result in (response, *(partition for each in response.responses for partition in each.partitions)):
+    response = client.request_from_coordinator(GROUP_KEY_TYPE, group_id, build_alter_share_offsets(group_id, offsets))
+    for result in parse_alter_share_offsets(response):
         raise_for_error(result.error_code, result.error_message)
 
 

@@ -18,6 +18,19 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, STRING, array
 from odradek.protocol.codec.schema import field, message
 
+# Special timestamps.
+LATEST = -1
+EARLIEST = -2
+MAX_TIMESTAMP = -3
+EARLIEST_LOCAL = -4
+LATEST_TIERED = -5
+EARLIEST_PENDING_UPLOAD = -6
+
+UNKNOWN_OFFSET = -1
+"""The result if no record is as late as the timestamp."""
+CONSUMER_REPLICA_ID = -1
+"""Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""
+
 
 @message
 class ListOffsetsPartition:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
-from odradek.broker.api.fetch.list_offsets import LATEST, ListOffsetsApi
+from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.partition.partition import Partition
@@ -15,7 +15,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
+from odradek.protocol.messages.list_offsets import LATEST, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import FileSystem

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from itertools import groupby
-from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from odradek.broker.api.fetch.list_offsets import CONSUMER_REPLICA_ID, LATEST
+from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.slicing import sliced
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
+from odradek.protocol.messages.list_offsets import (
+    LATEST,
+)
 
 if TYPE_CHECKING:
     from odradek.broker.cluster.peers.client import PeerClient
@@ -76,7 +76,7 @@ async def list_peer_offsets(
     Args:
         client: Sends the request.
         leader: The broker.
-        keys: Topic names and partition indexes, grouped by topic.
+        keys: Topic names and partition indexes.
         timestamp: EARLIEST or LATEST.
         is_read_committed: Makes LATEST return the last stable offset.
 
@@ -86,22 +86,8 @@ async def list_peer_offsets(
     Raises:
         PeerUnavailable: The broker did not respond.
     """
-    topics = [
-        ListOffsetsTopic(
-            name=name, partitions=[ListOffsetsPartition(partition_index=i, timestamp=timestamp) for _, i in group]
-        )
-        for name, group in groupby(keys, itemgetter(0))
-    ]
-    request = ListOffsetsRequest(
-        replica_id=CONSUMER_REPLICA_ID,
-        isolation_level=int(is_read_committed),
-        topics=topics,
-        timeout_ms=PARTITION_TIMEOUT_MS,
+    request = build_list_offsets(
+        keys, timestamp, timeout_ms=PARTITION_TIMEOUT_MS, isolation_level=int(is_read_committed)
     )
     response = await client.request(leader, request, LIST_OFFSETS_VERSION)
-    return {
-        (topic.name, partition.partition_index): partition.offset
-        for topic in response.topics
-        for partition in topic.partitions
-        if not partition.error_code
-    }
+    return {partition: offset for partition, code, offset in parse_list_offsets(response) if not code}

@@ -41,6 +41,13 @@ from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DESCRIBE
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import (
+    CONSUMER_REPLICA_ID,
+    EARLIEST,
+    EARLIEST_LOCAL,
+    EARLIEST_PENDING_UPLOAD,
+    LATEST,
+    LATEST_TIERED,
+    MAX_TIMESTAMP,
     ListOffsetsPartition,
     ListOffsetsPartitionResponse,
     ListOffsetsRequest,
@@ -63,13 +70,6 @@ from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSe
 if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
-LATEST = -1
-EARLIEST = -2
-MAX_TIMESTAMP = -3
-EARLIEST_LOCAL = -4
-LATEST_TIERED = -5
-EARLIEST_PENDING_UPLOAD = -6
-
 MIN_VERSION_BY_SPECIAL_TIMESTAMP = {
     LATEST: 1,
     EARLIEST: 1,
@@ -88,9 +88,6 @@ With tiered storage, remote.list.offsets.request.timeout.ms applies instead.
 
 MAX_CONCURRENT_REMOTE_SEARCHES = 8
 """The number of partitions of one request that are searched in the remote tier at a time."""
-
-CONSUMER_REPLICA_ID = -1
-"""Requests with any other replica id (followers and debugging tools) can see up to the log end offset."""
 
 MAX_SEARCH_ATTEMPTS = 4
 """Maximum number of times that one timestamp search is run.

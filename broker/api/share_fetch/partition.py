@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any, Final, NamedTuple, Protocol
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.broker.api.share_fetch.in_flight import InFlightRecords, ShareError
 from odradek.broker.coordinator.share.persister import Persister, ShareStateError
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, UNINITIALIZED, SharePartitionKey, ShareState
@@ -25,6 +24,7 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.share_groups import PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.errors import StorageError
 
 RETRY_BACKOFF_S: Final = 0.2

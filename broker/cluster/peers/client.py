@@ -11,25 +11,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from odradek.broker.client.async_connection import AsyncConnection
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.security.errors import LoginFailed, describe_error
-from odradek.broker.security.sasl_client import SaslExchange, SaslLogin
-from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.errors import ProtocolError
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header
-from odradek.protocol.messages import RESPONSES
-from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateRequest
-from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest
+from odradek.broker.security.errors import describe_error
+from odradek.broker.security.sasl_client import SaslLogin
+from odradek.protocol.api_keys import ApiKey
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -43,9 +37,6 @@ MAX_PENDING_REQUESTS = 256
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 LOG_INTERVAL_S = 30.0
-SESSION_USE_FRACTION = 0.85
-"""A connection is replaced after this fraction of its SASL session's lifetime (KIP-368)."""
-_CORRELATION_ID_BYTES = 4
 
 
 class PeerUnavailable(Exception):
@@ -64,60 +55,6 @@ class PeerSecurity(NamedTuple):
     login: SaslLogin | None = None
 
 
-class _Connection:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client_id: str) -> None:
-        self._reader = reader
-        self._writer = writer
-        self._client_id = client_id
-        self._correlation_id = 0
-        self._expires_s = math.inf
-
-    @property
-    def is_usable(self) -> bool:
-        return not (self._reader.at_eof() or self._writer.is_closing() or time.monotonic() >= self._expires_s)
-
-    def close(self) -> None:
-        self._writer.transport.abort()
-
-    async def request(self, message: Any, version: int) -> Any:
-        api_key = message.API_KEY
-        self._correlation_id = (self._correlation_id + 1) % (1 << 31)
-        frame = encode_request_header(api_key, version, self._correlation_id, self._client_id)
-        frame += encode_bytes(message, version)
-        self._writer.write(len(frame).to_bytes(SIZE_PREFIX_BYTES) + frame)
-        size = int.from_bytes(await self._reader.readexactly(SIZE_PREFIX_BYTES))
-        if not _CORRELATION_ID_BYTES < size <= MAX_RESPONSE_BYTES:
-            raise ProtocolError(f"invalid response size {size}")
-        frame = await self._reader.readexactly(size)
-        position = _CORRELATION_ID_BYTES
-        if int.from_bytes(frame[:position]) != self._correlation_id:
-            raise ProtocolError("unexpected correlation id")
-        if version >= VERSIONS[api_key].flexible_since:
-            position = read_tags(frame, position, size)[1]
-        return decode(RESPONSES[api_key], version, frame, position)
-
-    async def authenticate(self, login: SaslLogin, run_in_executor: RunInExecutor) -> None:
-        started_s = time.monotonic()
-        if (await self.request(SaslHandshakeRequest(mechanism=login.mechanism), 1)).error_code:
-            raise LoginFailed(f"the listener does not accept {login.mechanism}")
-        exchange = login.start()
-        token: bytes | None = next(exchange)
-        while token is not None:
-            response = await self.request(SaslAuthenticateRequest(auth_bytes=token), 2)
-            if response.error_code:
-                raise LoginFailed(response.error_message or f"error code {response.error_code}")
-            if response.session_lifetime_ms > 0:
-                self._expires_s = started_s + response.session_lifetime_ms / 1000 * SESSION_USE_FRACTION
-            token = await run_in_executor(partial(_next_token, exchange, bytes(response.auth_bytes)))
-
-
-def _next_token(exchange: SaslExchange, reply: bytes) -> bytes | None:
-    try:
-        return exchange.send(reply)
-    except StopIteration:
-        return None
-
-
 class _Peer:
     """The connections to one registration of a broker."""
 
@@ -126,13 +63,13 @@ class _Peer:
         self.endpoint = endpoint
         self.slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self.envelope_slots = asyncio.Semaphore(MAX_CONNECTIONS)  # console users must not delay transaction markers
-        self.idle: list[_Connection] = []
+        self.idle: list[AsyncConnection] = []
         self.pending_count = 0
         self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         self.next_connect_s = 0.0
         self.is_closed = False
 
-    def take_idle(self) -> _Connection | None:
+    def take_idle(self) -> AsyncConnection | None:
         while self.idle:
             connection = self.idle.pop()
             if connection.is_usable:
@@ -170,9 +107,11 @@ class PeerClient:
         image: Callable[[], MetadataImage],
         run_in_executor: RunInExecutor,
     ) -> None:
-        self._client_id = f"odradek-broker-{node_id}"
+        self._config = ClientConfig(
+            client_id=f"odradek-broker-{node_id}", max_response_bytes=MAX_RESPONSE_BYTES, sasl=security.login
+        )
         self._listener_name = listener_name
-        self._security = security
+        self._get_tls_context = security.get_tls_context
         self._image = image
         self._run_in_executor = run_in_executor
         self._peers: dict[int, _Peer] = {}
@@ -200,12 +139,11 @@ class PeerClient:
         except PeerUnavailable:
             self.failure_count += 1
             raise
-        except (OSError, EOFError, ProtocolError, LoginFailed) as error:
+        except (OSError, ClientError) as error:
             reason = describe_error(error) if isinstance(error, OSError) else str(error)
-            if isinstance(error, LoginFailed) or hasattr(error, "verify_message"):
+            if isinstance(error, AuthenticationError) or hasattr(error, "verify_message"):
                 self._report(logging.ERROR, "inter-broker authentication failed", node_id, reason)
             else:
-                reason = "connection closed" if isinstance(error, EOFError) else reason
                 self._report(logging.WARNING, "inter-broker request failed", node_id, reason)
             raise PeerUnavailable(f"broker {node_id}: {reason}") from error
 
@@ -240,7 +178,7 @@ class PeerClient:
         if node_id not in self._peers:
             endpoint = broker.endpoint(self._listener_name)
             if endpoint is None:
-                raise ProtocolError("it does not advertise the inter-broker listener")
+                raise BrokerConnectionError("it does not advertise the inter-broker listener")
             self._peers[node_id] = _Peer(broker.epoch, endpoint)
         return self._peers[node_id]
 
@@ -265,20 +203,13 @@ class PeerClient:
         finally:
             peer.pending_count -= 1
 
-    async def _connect(self, peer: _Peer) -> _Connection:
+    async def _connect(self, peer: _Peer) -> AsyncConnection:
         if time.monotonic() < peer.next_connect_s:
             raise PeerUnavailable("the last connection attempt failed")
-        get_tls_context, login = self._security
-        connection = None
         try:
-            context = None if get_tls_context is None else await get_tls_context()
-            streams = await asyncio.open_connection(peer.endpoint.host, peer.endpoint.port, ssl=context)
-            connection = _Connection(*streams, self._client_id)
-            if login is not None:
-                await connection.authenticate(login, self._run_in_executor)
+            context = None if self._get_tls_context is None else await self._get_tls_context()
+            config = self._config._replace(ssl_context=context)
+            return await AsyncConnection.open(peer.endpoint.host, peer.endpoint.port, config, self._run_in_executor)
         except BaseException:
-            if connection is not None:
-                connection.close()
             peer.next_connect_s = time.monotonic() + peer.backoff.next_delay_s()
             raise
-        return connection

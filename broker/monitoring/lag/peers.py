@@ -13,13 +13,13 @@ from itertools import islice
 from typing import Final
 
 from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_peer_offsets
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.broker.cluster.peers.client import PeerClient, PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.lag.timestamps import EndOffsetHistory
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.env.clock import Clock, monotonic_ms
 
 MAX_PARTITIONS: Final = 20_000

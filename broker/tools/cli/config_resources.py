@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import UnsupportedApiError, raise_for_error, single_result
+from odradek.broker.client.requests import build_alter_configs, build_describe_configs
 from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
@@ -19,19 +20,11 @@ from odradek.broker.tools.cli.config_entities import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
 from odradek.protocol.messages.describe_configs import (
-    DescribeConfigsRequest,
-    DescribeConfigsResource,
     DescribeConfigsResult,
-)
-from odradek.protocol.messages.incremental_alter_configs import (
-    AlterableConfig,
-    AlterConfigsResource,
-    IncrementalAlterConfigsRequest,
 )
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 
-OP_SET, OP_DELETE = 0, 1
 CONFIG_SOURCE_NAMES = (
     "UNKNOWN",
     "DYNAMIC_TOPIC_CONFIG",
@@ -99,17 +92,10 @@ def alter(
         unknown_loggers = [name for name in (*keys_to_delete, *configs_to_set) if name not in existing_names]
         if unknown_loggers:
             raise CommandError(f"Invalid broker logger(s): {','.join(unknown_loggers)}")
-    changes = [
-        AlterableConfig(name=name, config_operation=OP_SET, value=value) for name, value in configs_to_set.items()
-    ]
-    changes += [AlterableConfig(name=name, config_operation=OP_DELETE, value=None) for name in keys_to_delete]
-    resource = AlterConfigsResource(
-        resource_type=RESOURCE_KINDS[entity.type].resource_type, resource_name=entity.name, configs=changes
-    )
+    changes = [*configs_to_set.items(), *((name, None) for name in keys_to_delete)]
     broker = _target_broker(entity)
-    request = IncrementalAlterConfigsRequest(resources=[resource])
     response = client.request_with_retries(
-        request,
+        build_alter_configs(RESOURCE_KINDS[entity.type].resource_type, entity.name, changes),
         broker=client.find_controller() if broker is None else broker,
         get_error_codes=lambda response: [single_result(response.responses).error_code],
     )
@@ -128,11 +114,8 @@ def _target_broker(entity: ConfigEntity) -> int | None:
 def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: bool) -> list[Any]:
     """Return an entity's configs sorted by key: only overrides, unless `include_all` is set."""
     kind = RESOURCE_KINDS[entity.type]
-    resource = DescribeConfigsResource(
-        resource_type=kind.resource_type, resource_name=entity.name or "", configuration_keys=None
-    )
     response = client.request_with_retries(
-        DescribeConfigsRequest(resources=[resource], include_synonyms=True),
+        build_describe_configs(kind.resource_type, [entity.name or ""], include_synonyms=True),
         broker=_target_broker(entity),
         get_error_codes=lambda response: [single_result(response.results).error_code],
     )

@@ -21,8 +21,6 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.consumer import (
-    READ_COMMITTED,
-    READ_UNCOMMITTED,
     ConsumerRecord,
     ManualAssignment,
     MembershipManager,
@@ -33,12 +31,13 @@ from odradek.broker.client.consumer import (
     parse_reset_strategy,
 )
 from odradek.broker.client.errors import ClientError
-from odradek.broker.client.offsets import EARLIEST, LATEST
+from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import TimestampType
 
 Deserializer = Callable[[bytes], bytes]

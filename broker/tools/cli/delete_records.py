@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from odradek.broker.client.client import ClusterClient, PartitionResult
-from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import PartitionResult, TopicPartition
 from odradek.broker.client.errors import ResponseError
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError

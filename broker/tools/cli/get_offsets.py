@@ -13,20 +13,29 @@ from collections.abc import Callable, Sequence
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.offsets import EARLIEST, LATEST, NO_OFFSET, list_offsets
+from odradek.broker.client.offsets import list_offsets
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.topic_filter import TopicFilter
+from odradek.protocol.messages.list_offsets import (
+    EARLIEST,
+    EARLIEST_LOCAL,
+    EARLIEST_PENDING_UPLOAD,
+    LATEST,
+    LATEST_TIERED,
+    MAX_TIMESTAMP,
+    UNKNOWN_OFFSET,
+)
 
 SPECIAL_TIMESTAMPS = {
     "latest": LATEST,
     "earliest": EARLIEST,
-    "max-timestamp": -3,
-    "earliest-local": -4,
-    "latest-tiered": -5,
-    "earliest-pending-upload": -6,
+    "max-timestamp": MAX_TIMESTAMP,
+    "earliest-local": EARLIEST_LOCAL,
+    "latest-tiered": LATEST_TIERED,
+    "earliest-pending-upload": EARLIEST_PENDING_UPLOAD,
 }
 RULE_PATTERN = re.compile(r"([^:,]*)(?::(?:([0-9]*)|(?:([0-9]*)-([0-9]*))))?")
 
@@ -140,10 +149,10 @@ def _look_up_offsets(
     client: ClusterClient, partitions: list[TopicPartition], timestamp: int
 ) -> dict[TopicPartition, int]:
     offsets = {}
-    results = list_offsets(client, dict.fromkeys(partitions, timestamp), wait_if_offline=False)
+    results = list_offsets(client, partitions, timestamp, wait_if_offline=False)
     for partition, (error, offset) in results.items():
         if error is not None:
             print(f"Skip getting offsets for topic-partition {partition} due to error: {error}", file=sys.stderr)
-        elif offset is not None and offset != NO_OFFSET:
+        elif offset is not None and offset != UNKNOWN_OFFSET:
             offsets[partition] = offset
     return offsets

@@ -114,3 +114,8 @@ def check_mutually_exclusive(parser: CommandParser, options: argparse.Namespace,
 def parse_non_negative_int(text: str) -> int | None:
     """Parse a string of decimal digits, keeping MAX_DIGITS significant digits. Return None for any other input."""
     return int(text.lstrip("0")[:MAX_DIGITS] or "0") if text.isdecimal() else None
+
+
+def option_name(name: str) -> str:
+    """Return an option as the user types it, given its attribute name."""
+    return "--" + name.replace("_", "-")

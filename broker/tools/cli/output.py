@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 
 def print_lines(lines: Iterable[str]) -> None:
@@ -31,3 +31,21 @@ def write_stdout_bytes(data: bytes | bytearray) -> None:
 def format_broker_ids(broker_ids: Iterable[int]) -> str:
     """Join broker ids with commas."""
     return ",".join(map(str, broker_ids))
+
+
+class Column(NamedTuple):
+    """A column's header and minimum width. If `min_width` is 0, the cells are not padded."""
+
+    header: str
+    min_width: int = 0
+
+
+def format_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) -> list[str]:
+    """Return the lines of a table, with each column as wide as its longest cell. None is shown as "-"."""
+    cells = [["-" if cell is None else str(cell) for cell in row] for row in rows]
+    widths = [
+        max(column.min_width, *(len(row[index]) for row in cells), 0) if column.min_width else 0
+        for index, column in enumerate(columns)
+    ]
+    headers = [column.header for column in columns]
+    return [" ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)) for row in (headers, *cells)]

@@ -20,19 +20,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
-from odradek.broker.client.producer import ACKS_ALL, ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.broker.client.producer import ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.records.compression import CompressionType
 
 MAX_TIMESTAMP_MS = (1 << 63) - 1
 DELIVERY_MODE_CONFIG = "delivery.mode"
 TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
-TOPIC_RESOURCE_TYPE = 2
 
 MAX_LINE_BYTES = 64 << 20
 """Bounds memory use for input without line breaks. Valid records are much smaller."""
@@ -63,11 +62,8 @@ def warn_if_not_scheduled(client: ClusterClient, topic: str) -> None:
     Such a topic normally accepts records with future timestamps and delivers them immediately. Without the warning, the
     user would not notice that the delay had no effect.
     """
-    resource = DescribeConfigsResource(
-        resource_type=TOPIC_RESOURCE_TYPE, resource_name=topic, configuration_keys=[DELIVERY_MODE_CONFIG]
-    )
     try:
-        response = client.request(DescribeConfigsRequest(resources=[resource]))
+        response = client.request(build_describe_configs(TOPIC_RESOURCE, [topic], keys=[DELIVERY_MODE_CONFIG]))
     except ClientError:
         return  # the warning is optional, so a failed lookup must not fail the command
     modes = [config.value for result in response.results if not result.error_code for config in result.configs]

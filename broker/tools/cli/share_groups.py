@@ -5,14 +5,15 @@ Options and table layouts match Kafka's. Every error results in the exit status 
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError
 from odradek.broker.client.groups import ConsumerGroupDescription, delete_group, list_groups
+from odradek.broker.client.offset_reset import INACTIVE_STATES
 from odradek.broker.client.share_groups import (
     SHARE_PROTOCOL_TYPE,
     alter_share_offsets,
@@ -20,22 +21,25 @@ from odradek.broker.client.share_groups import (
     describe_share_group,
     list_share_offsets,
 )
-from odradek.broker.tools.cli.client_options import open_client
-from odradek.broker.tools.cli.groups import (
-    EMPTY_STATE,
-    MISSING_EXECUTE_WARNING,
-    Column,
-    OffsetResetPlanner,
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.group_commands import (
     build_group_parser,
+    coordinator_to_json,
     delete_groups,
+    describe_groups,
     format_assignment,
-    format_table,
     parse_choices,
+    run_action,
+    select_group_ids,
+)
+from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
+from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.broker.tools.cli.reset_offsets import (
+    OffsetResetPlanner,
+    fetch_group_state,
     select_reset_scenario,
     show_resets,
 )
-from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
-from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.protocol.errors import ErrorCode
 
 ACTIONS = ("list", "describe", "delete", "reset-offsets", "delete-offsets")
@@ -77,20 +81,12 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit status."""
     options = parse_options(arguments)
-    timeout_s = options.timeout / 1000
     handlers = (_list, _describe, _delete, _reset_offsets, _delete_offsets)
-    with open_client(options, ClientConfig(request_timeout_s=timeout_s, total_timeout_s=timeout_s)) as client:
-        return handlers[ACTIONS.index(options.action)](client, options)
+    return run_action(options, handlers[ACTIONS.index(options.action)])
 
 
 def _print_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) -> None:
     print_lines(["", *format_table(columns, rows)])
-
-
-def _selected_group_ids(client: ClusterClient, options: Namespace) -> list[str]:
-    if options.all_groups:
-        return [group.group_id for group in list_groups(client, protocol_types=(SHARE_PROTOCOL_TYPE,))]
-    return sorted(set(options.group))
 
 
 def _list(client: ClusterClient, options: Namespace) -> int:
@@ -107,25 +103,19 @@ def _list(client: ClusterClient, options: Namespace) -> int:
 
 
 def _describe(client: ClusterClient, options: Namespace) -> int:
-    status = 0
-    for group_id in _selected_group_ids(client, options):
-        try:
-            group = describe_share_group(client, group_id)
-            if group.state == EMPTY_STATE:
-                print(f"\nShare group '{group_id}' has no active members.", file=sys.stderr)
-            if options.members:
-                _show_members(group, options)
-            elif options.state is not None:
-                _show_state(group, options)
-            else:
-                _show_offsets(client, group_id, options)
-        except ResponseError as error:
-            print(f"odradek: {error.message}", file=sys.stderr)
-            status = 1
-    return status
+    show = (
+        _show_members
+        if options.members
+        else _show_state
+        if options.state is not None
+        else partial(_show_offsets, client)
+    )
+    group_ids = select_group_ids(client, options, (SHARE_PROTOCOL_TYPE,))
+    return describe_groups(group_ids, partial(describe_share_group, client), partial(show, options), "share")
 
 
-def _show_offsets(client: ClusterClient, group_id: str, options: Namespace) -> None:
+def _show_offsets(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
+    group_id = group.group_id
     offsets = list_share_offsets(client, group_id).items()
     if options.json:
         rows = [
@@ -141,7 +131,7 @@ def _show_offsets(client: ClusterClient, group_id: str, options: Namespace) -> N
         _print_table(columns, ((group_id, *tp, *info[0 if options.verbose else 1 :]) for tp, info in offsets))
 
 
-def _show_members(group: ConsumerGroupDescription, options: Namespace) -> None:
+def _show_members(options: Namespace, group: ConsumerGroupDescription) -> None:
     if options.json:
         members = [
             {"consumerId": m.member_id, "host": m.host, "clientId": m.client_id, "epoch": m.epoch}
@@ -161,12 +151,12 @@ def _show_members(group: ConsumerGroupDescription, options: Namespace) -> None:
         )
 
 
-def _show_state(group: ConsumerGroupDescription, options: Namespace) -> None:
+def _show_state(options: Namespace, group: ConsumerGroupDescription) -> None:
     node, epochs = group.coordinator, [group.epoch, group.assignment_epoch]
     if options.json:
         print_json(
             {"group": group.group_id, "state": group.state, "members": len(group.members)}
-            | {"coordinator": {"id": node.id, "host": node.host, "port": node.port}}
+            | {"coordinator": coordinator_to_json(group)}
             | {"groupEpoch": group.epoch, "assignmentEpoch": group.assignment_epoch}
         )
         return
@@ -189,16 +179,18 @@ def _delete(client: ClusterClient, options: Namespace) -> int:
 
 def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     (group_id,) = options.group
-    if not options.dry_run and not options.execute:
-        print(MISSING_EXECUTE_WARNING, file=sys.stderr)
-    if options.all_topics:
-        options.all_topics = False
-        options.topic = [f"{topic}:{index}" for topic, index in list_share_offsets(client, group_id)]
-    offsets = OffsetResetPlanner(client, options).plan(group_id)
+    planner = OffsetResetPlanner(client, options)
+    if fetch_group_state(partial(describe_share_group, client), group_id) not in INACTIVE_STATES:
+        raise CommandError(f"Share group '{group_id}' is not empty.")
+    offsets = planner.plan(group_id, _fetch_start_offsets)
     if options.execute:
         alter_share_offsets(client, group_id, offsets)
     show_resets({group_id: offsets}, options)
     return 0
+
+
+def _fetch_start_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, int | None]:
+    return {tp: info.start_offset for tp, info in list_share_offsets(client, group_id).items()}
 
 
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:

@@ -14,6 +14,7 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, UnsupportedApiError, raise_for_error
 from odradek.broker.client.reassignments import OngoingReassignments, list_partition_reassignments
+from odradek.broker.client.requests import BROKER_DEFAULT, TOPIC_RESOURCE, build_create_topic, build_describe_configs
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
@@ -24,14 +25,7 @@ from odradek.protocol.messages.create_partitions import (
     CreatePartitionsRequest,
     CreatePartitionsTopic,
 )
-from odradek.protocol.messages.create_topics import (
-    CreatableReplicaAssignment,
-    CreatableTopic,
-    CreatableTopicConfig,
-    CreateTopicsRequest,
-)
 from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
-from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.messages.describe_topic_partitions import (
     DescribeTopicPartitionsRequest,
     RequestCursor,
@@ -41,9 +35,7 @@ from odradek.protocol.uuids import ZERO_UUID, format_uuid, parse_uuid
 
 TIMEOUT_MS = 30_000
 MAX_REPLICATION_FACTOR = 32767
-USE_BROKER_DEFAULT = -1
 
-TOPIC_RESOURCE_TYPE = 2
 DEFAULT_CONFIG_SOURCE = 5
 MIN_ISR_CONFIG = "min.insync.replicas"
 MAX_TOPICS_PER_REQUEST = 200
@@ -56,20 +48,15 @@ def create(client: ClusterClient, options: Namespace) -> None:
         raise CommandError(f"The replication factor must be between 1 and {MAX_REPLICATION_FACTOR} inclusive")
     if options.partitions is not None and options.partitions < 1:
         raise CommandError("The partitions must be greater than 0")
-    topic = CreatableTopic(
-        name=options.topic,
-        num_partitions=options.partitions or USE_BROKER_DEFAULT,
-        replication_factor=options.replication_factor or USE_BROKER_DEFAULT,
-        assignments=[
-            CreatableReplicaAssignment(partition_index=index, broker_ids=broker_ids)
-            for index, broker_ids in enumerate(_parse_replica_assignment(options.replica_assignment))
-        ],
-        configs=[CreatableTopicConfig(name=name, value=value) for name, value in map(_parse_config, options.config)],
+    request = build_create_topic(
+        options.topic,
+        timeout_ms=TIMEOUT_MS,
+        partition_count=options.partitions or BROKER_DEFAULT,
+        replication_factor=options.replication_factor or BROKER_DEFAULT,
+        assignment=_parse_replica_assignment(options.replica_assignment),
+        configs=map(_parse_config, options.config),
     )
-    request = CreateTopicsRequest(topics=[topic], timeout_ms=TIMEOUT_MS)
-    [result] = client.request_with_retries(
-        request, broker=client.find_controller(), get_error_codes=_error_code_getter("topics")
-    ).topics
+    [result] = _request_from_controller(client, request, "topics")
     already_exists = result.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
     if not (already_exists and options.if_not_exists):
         raise_for_error(result.error_code, result.error_message)
@@ -100,10 +87,7 @@ def alter(client: ClusterClient, options: Namespace) -> None:
             for name in names
         ]
         request = CreatePartitionsRequest(topics=topics, timeout_ms=TIMEOUT_MS)
-        response = client.request_with_retries(
-            request, broker=client.find_controller(), get_error_codes=_error_code_getter("results")
-        )
-        for result in response.results:
+        for result in _request_from_controller(client, request, "results"):
             raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"topics": names, "partitions": options.partitions})
@@ -116,18 +100,20 @@ def delete(client: ClusterClient, options: Namespace) -> None:
         request = DeleteTopicsRequest(
             topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
         )
-        response = client.request_with_retries(
-            request, broker=client.find_controller(), get_error_codes=_error_code_getter("responses")
-        )
-        for result in response.responses:
+        for result in _request_from_controller(client, request, "responses"):
             raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"deleted": names})
 
 
-def _error_code_getter(field: str) -> Any:
-    """Return a function that extracts the per-topic error codes from a response field."""
-    return lambda response: [result.error_code for result in getattr(response, field)]
+def _request_from_controller(client: ClusterClient, request: Any, field: str) -> Any:
+    """Send a request to the controller, and return the response field that has the result of each topic."""
+    response = client.request_with_retries(
+        request,
+        broker=client.find_controller(),
+        get_error_codes=lambda response: [result.error_code for result in getattr(response, field)],
+    )
+    return getattr(response, field)
 
 
 def _parse_config(text: str) -> tuple[str, str]:
@@ -221,11 +207,7 @@ def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
 
 def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_page: int) -> Iterator[TopicDescription]:
     partitions = _fetch_partitions(client, names, max_partitions_per_page)
-    resources = [
-        DescribeConfigsResource(resource_type=TOPIC_RESOURCE_TYPE, resource_name=name, configuration_keys=None)
-        for name in names
-    ]
-    response = client.request(DescribeConfigsRequest(resources=resources))
+    response = client.request(build_describe_configs(TOPIC_RESOURCE, names))
     for result in response.results:
         raise_for_error(result.error_code, result.error_message)
         if result.resource_name not in partitions:

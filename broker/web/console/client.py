@@ -10,17 +10,13 @@ from time import monotonic
 from typing import Any
 
 from odradek.broker.api.forwarding import ForwardingError
+from odradek.broker.client.connection_state import decode_response, encode_request
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.server import HttpError, HttpUser
-from odradek.protocol.api_keys import VERSIONS
-from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.headers import encode_request_header
-from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.fetch import FetchRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.storage.types import TopicPartition
@@ -29,7 +25,6 @@ CLIENT_ID = "odradek-console"
 UNAVAILABLE = "503 Service Unavailable"
 MAX_THROTTLE_WAIT_S = 1.0
 """A longer wait would let a throttled user occupy the slots for pages and searches, which all users share."""
-_CORRELATION_ID_BYTES = 4
 
 
 class QuotaExceeded(HttpError):
@@ -108,14 +103,14 @@ class ConsoleClient:
         run = _run_inline if isinstance(message, FetchRequest) else self._run_in_executor
         try:
             frame = await forwarder.send(
-                await run(partial(_encode_request, message, api_version)),
+                await run(lambda: bytes(encode_request(message, api_version, 0, CLIENT_ID))),
                 principal=self._user.principal,
                 host=self._user.host,
                 node_id=peer_id,
             )
         except ForwardingError as error:
             raise HttpError(UNAVAILABLE, str(error)) from error
-        response = await run(partial(_decode_response, message, api_version, frame))
+        response = await run(partial(decode_response, message.API_KEY, api_version, frame))
         self._throttles.add(throttle_key, getattr(response, "throttle_time_ms", 0))
         return response
 
@@ -148,14 +143,3 @@ class ConsoleClient:
 
 async def _run_inline(call: Callable[[], Any]) -> Any:
     return call()
-
-
-def _encode_request(message: Any, version: int) -> bytes:
-    return encode_request_header(message.API_KEY, version, 0, CLIENT_ID) + encode_bytes(message, version)
-
-
-def _decode_response(request: Any, version: int, frame: bytes) -> Any:
-    position = _CORRELATION_ID_BYTES
-    if version >= VERSIONS[request.API_KEY].flexible_since:
-        position = read_tags(frame, position, len(frame))[1]
-    return decode(RESPONSES[request.API_KEY], version, frame, position)

@@ -10,14 +10,21 @@ from itertools import islice
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
-from odradek.broker.client.consumer import READ_COMMITTED, READ_UNCOMMITTED, fetch
+from odradek.broker.client.consumer import fetch
 from odradek.broker.client.errors import ClientError, format_error_code, is_retriable, raise_for_error
 from odradek.broker.client.groups import fetch_committed_offsets
-from odradek.broker.client.offsets import EARLIEST, LATEST, list_offsets
-from odradek.broker.client.producer import ACKS_ALL
+from odradek.broker.client.offsets import list_offsets, require_offsets
+from odradek.broker.client.requests import (
+    BROKER_DEFAULT,
+    MAX_PRODUCE_VERSION,
+    READ_COMMITTED,
+    READ_UNCOMMITTED,
+    build_create_topic,
+    build_produce,
+    parse_produce,
+)
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.create_topics import CreatableTopic, CreatableTopicConfig, CreateTopicsRequest
-from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
 from odradek.testing._messages import HELPER_CLIENT_ID, POLL_INTERVAL_S, BrokerFailed
@@ -26,7 +33,6 @@ from odradek.testing.records import Record, Topic, format_config
 BATCH_BYTES = 64 * 1024
 RECORD_OVERHEAD_BYTES = 32
 FETCH_WAIT_MS = 100
-LAST_PRODUCE_VERSION_WITH_TOPIC_NAMES = 12
 
 
 @contextmanager
@@ -49,14 +55,16 @@ class HelperClient:
 
     def __init__(self, client: ClusterClient) -> None:
         self._client = client
+        self._timeout_ms = int(client.config.request_timeout_s * 1000)
 
     def create_topic(self, topic: Topic) -> None:
-        configs = [CreatableTopicConfig(name=name, value=value) for name, value in format_config(topic.config).items()]
-        partition_count = -1 if topic.partitions is None else topic.partitions
-        creatable = CreatableTopic(
-            name=topic.name, num_partitions=partition_count, replication_factor=-1, configs=configs
+        request = build_create_topic(
+            topic.name,
+            timeout_ms=self._timeout_ms,
+            partition_count=BROKER_DEFAULT if topic.partitions is None else topic.partitions,
+            configs=format_config(topic.config).items(),
         )
-        (result,) = self._client.request(CreateTopicsRequest(topics=[creatable])).topics
+        (result,) = self._client.request(request).topics
         raise_for_error(result.error_code, result.error_message)
 
     def produce(self, topic: str, records: Sequence[Record]) -> list[Record]:
@@ -84,15 +92,10 @@ class HelperClient:
     def _append(self, partition: TopicPartition, records: list[Record]) -> None:
         """Append records that have the same timestamp, and set their offsets."""
         batch = build_batch([(r.key, r.value, r.headers) for r in records], timestamp=records[0].timestamp_ms or 0)
-        data = PartitionProduceData(index=partition.partition, records=batch)
-        request = ProduceRequest(
-            acks=ACKS_ALL,
-            timeout_ms=int(self._client.config.request_timeout_s * 1000),
-            topic_data=[TopicProduceData(name=partition.topic, partition_data=[data])],
-        )
+        request = build_produce(partition.topic, {partition.partition: batch}, timeout_ms=self._timeout_ms)
         leader = self._client.fetch_metadata([partition.topic]).leader(partition)
-        response = self._client.request(request, broker=leader, max_version=LAST_PRODUCE_VERSION_WITH_TOPIC_NAMES)
-        result = response.responses[0].partition_responses[0]
+        response = self._client.request(request, broker=leader, max_version=MAX_PRODUCE_VERSION)
+        (result,) = parse_produce(response)
         raise_for_error(result.error_code, result.error_message)
         for offset, record in enumerate(records, result.base_offset):
             record.offset = offset
@@ -150,17 +153,11 @@ class HelperClient:
         self, partitions: list[TopicPartition], positions: Mapping[TopicPartition, int], isolation_level: int
     ) -> dict[TopicPartition, range]:
         """Return each partition's offsets from its position, or from its log start offset, to its end."""
-        starts, ends = (self._list_offsets(partitions, bound, isolation_level) for bound in (EARLIEST, LATEST))
+        starts, ends = (
+            require_offsets(list_offsets(self._client, partitions, bound, isolation_level=isolation_level))
+            for bound in (EARLIEST, LATEST)
+        )
         return {tp: range(max(starts[tp], positions.get(tp, 0)), ends[tp]) for tp in partitions}
-
-    def _list_offsets(
-        self, partitions: list[TopicPartition], timestamp: int, isolation_level: int
-    ) -> dict[TopicPartition, int]:
-        results = list_offsets(self._client, dict.fromkeys(partitions, timestamp), isolation_level=isolation_level)
-        for error, _ in results.values():
-            if error is not None:
-                raise error
-        return {partition: offset or 0 for partition, (_, offset) in results.items()}
 
     def _fetch(self, partition: TopicPartition, offsets: range, isolation_level: int) -> Iterator[Record]:
         """Yield the visible records in a range of offsets."""

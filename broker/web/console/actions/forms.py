@@ -163,14 +163,14 @@ async def send_action(
     if failures:
         applied_count = len(results) - len(failures)
         note = f" The other {applied_count} of {len(results)} partitions were changed." if applied_count else ""
-        raise FormError(describe_error(failures[0]) + note)
+        raise FormError(describe_error(failures[0].error_code, getattr(failures[0], "error_message", None)) + note)
     return response
 
 
-def describe_error(result: Any) -> str:
-    """Explain the error code, and any error message, in a part of a response."""
-    error = ErrorCode.for_code(result.error_code)
-    return f"{_EXPLANATIONS.get(error) or getattr(result, 'error_message', None) or error.text} ({error.name})"
+def describe_error(code: int, message: str | None = None) -> str:
+    """Explain an error code, using the response's error message if it has one."""
+    error = ErrorCode.for_code(code)
+    return f"{_EXPLANATIONS.get(error) or message or error.text} ({error.name})"
 
 
 def find_denial(page: PageContext, permission: Permission, name: str) -> str:

@@ -1,17 +1,21 @@
 """The form that resets the offsets of a consumer group or share group.
 
 The preview is a GET request. It puts the new offsets in a hidden field, and the POST request commits exactly those,
-whatever has been produced since. The strategies are those of kafka-consumer-groups.sh --reset-offsets (KIP-122).
+whatever has been produced since. The offsets are computed as for `odradek groups --reset-offsets`.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
+from odradek.broker.client import requests
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.offset_reset import NoCommittedOffset, OffsetReset
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import GROUP_READ, TOPIC_DESCRIBE, TOPIC_READ
@@ -31,13 +35,10 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.server import HttpError, HttpResponse
-from odradek.protocol.messages import alter_share_group_offsets as alter
-from odradek.protocol.messages import describe_share_group_offsets as describe
-from odradek.protocol.messages import offset_commit as commit
 from odradek.protocol.messages.list_groups import ListGroupsRequest
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
-from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFetchRequestGroup
-from odradek.storage.types import TopicPartition
+from odradek.protocol.messages.list_offsets import (
+    LATEST,
+)
 
 STRATEGIES = {
     "earliest": "Earliest: read everything again",
@@ -49,9 +50,7 @@ STRATEGIES = {
 MAX_PARTITIONS = 10_000
 """Keeps the hidden field within the size limit of a form."""
 _STALE_NOTE = "more than in the preview"
-_CONSUMER_REPLICA_ID = -1
 _MAX_LOGGED_OFFSETS = 10
-_LAST_OFFSET_FETCH_VERSION_WITH_NAMES = 9
 
 
 class Group(NamedTuple):
@@ -60,7 +59,8 @@ class Group(NamedTuple):
     coordinator_id: int
     is_share: bool
     state: str
-    offsets: dict[TopicPartition, int]
+    offsets: dict[TopicPartition, int | None]
+    """None if a share group has state for a partition but no start offset yet."""
 
 
 class OffsetChange(NamedTuple):
@@ -112,21 +112,24 @@ async def _describe_group(page: PageContext) -> Group:
     listed = next((each for each in listing.groups if each.group_id == page.name), None)
     if listed is None:
         if listing.error_code:
-            raise HttpError(UNAVAILABLE, describe_error(listing))
+            raise HttpError(UNAVAILABLE, describe_error(listing.error_code))
         raise HttpError("404 Not Found", "group not found")
     is_share = listed.group_type.lower() == "share"
     if is_share:
-        share_group = describe.DescribeShareGroupOffsetsRequestGroup(group_id=page.name, topics=None)
-        (result,) = (await send(describe.DescribeShareGroupOffsetsRequest(groups=[share_group]))).groups
-        rows = ((t.topic_name, p.partition_index, p.start_offset) for t in result.topics for p in t.partitions)
+        response = await send(requests.build_describe_share_offsets(page.name))
     else:
-        request = OffsetFetchRequest(groups=[OffsetFetchRequestGroup(group_id=page.name, topics=None)])
-        (result,) = (await send(request, version=_LAST_OFFSET_FETCH_VERSION_WITH_NAMES)).groups
-        rows = ((t.name, p.partition_index, p.committed_offset) for t in result.topics for p in t.partitions)
+        response = await send(requests.build_offset_fetch(page.name), version=requests.MAX_OFFSET_FETCH_VERSION)
+    result = requests.get_group_result(response)
     if result.error_code:
-        raise HttpError(UNAVAILABLE, describe_error(result))
-    offsets = {TopicPartition(topic, partition): offset async for topic, partition, offset in sliced(rows)}
+        raise HttpError(UNAVAILABLE, describe_error(result.error_code, getattr(result, "error_message", None)))
+    offsets = await page.run_in_executor(partial(_parse_offsets, result, is_share))
     return Group(node_id, is_share, listed.group_state, offsets)
+
+
+def _parse_offsets(result: Any, is_share: bool) -> dict[TopicPartition, int | None]:
+    if is_share:
+        return {tp: info.start_offset for tp, info in requests.parse_share_offsets(result).items()}
+    return {tp: committed.offset for tp, committed in requests.parse_committed_offsets(result).items()}
 
 
 def _find_topic(page: PageContext, name: str) -> TopicImage:
@@ -150,75 +153,70 @@ def _select_partitions(page: PageContext, form: Form, group: Group) -> list[Topi
 
 
 async def _preview(page: PageContext, form: Form, group: Group) -> list[OffsetChange]:
-    strategy, partitions = form["strategy"], _select_partitions(page, form, group)
+    partitions = _select_partitions(page, form, group)
     if not 0 < len(partitions) <= MAX_PARTITIONS:
         raise FormError(f"Choose between 1 and {MAX_PARTITIONS} partitions.", "topic")
     async for topic in sliced({tp.topic for tp in partitions}):
         if denial := find_denial(page, TOPIC_READ, topic):
             raise FormError(denial, "topic")
-    requested: Mapping[TopicPartition, int] = {}
-    if strategy == "time":
-        requested = await _list_offsets(page, partitions, form.get_time_ms("value"))
-    elif strategy == "offset":
-        requested = dict.fromkeys(partitions, form.get_int("value", 0, INT64_MAX))
-    elif strategy == "shift":
-        shift = form.get_int("value", -INT64_MAX, INT64_MAX)
-        if missing := next((tp for tp in partitions if group.offsets.get(tp, -1) < 0), None):
-            raise FormError(f"Partition {missing.partition} of {missing.topic} has no offset to shift.", "partitions")
-        requested = {tp: group.offsets[tp] + shift for tp in partitions}
-    elif strategy not in STRATEGIES:
-        raise FormError("Choose where to move the offsets.", "strategy")
-    starts, ends = await _list_offsets(page, partitions, EARLIEST), await _list_offsets(page, partitions, LATEST)
-    requested = {"earliest": starts, "latest": ends}.get(strategy, requested)
+    reset = _parse_reset(form)
+    listed = {
+        timestamp: await _list_offsets(page, partitions, timestamp)
+        for timestamp in dict.fromkeys((*reset.required_timestamps(None), LATEST))
+    }
     changes = []
     async for tp in sliced(partitions):
-        new, note = min(max(requested[tp], starts[tp]), ends[tp]), ""
-        if strategy == "time" and requested[tp] < 0:
-            new, note = ends[tp], "no record since that time"
-        elif new != requested[tp]:
-            note = "limited to the log start" if new > requested[tp] else "limited to the log end"
-        changes.append(OffsetChange(tp.topic, tp.partition, _get_old_offset(group, tp), new, ends[tp], note))
+        old, note = group.offsets.get(tp), ""
+        try:
+            new, requested = reset.plan(tp, old, listed)
+        except NoCommittedOffset:
+            raise FormError(f"Partition {tp.partition} of {tp.topic} has no offset to shift.", "partitions") from None
+        if requested is None:
+            note = "no record since that time"
+        elif new != requested:
+            note = "limited to the log start" if new > requested else "limited to the log end"
+        end = max(listed[LATEST][tp], new)  # a time can select a scheduled record that consumers cannot see yet
+        changes.append(OffsetChange(tp.topic, tp.partition, old, new, end, note))
     return changes
 
 
-def _get_old_offset(group: Group, tp: TopicPartition) -> int | None:
-    return None if (offset := group.offsets.get(tp, -1)) < 0 else offset
+def _parse_reset(form: Form) -> OffsetReset:
+    match form["strategy"]:
+        case "earliest":
+            return OffsetReset("earliest")
+        case "latest":
+            return OffsetReset("latest")
+        case "time":
+            return OffsetReset("time", form.get_time_ms("value"))
+        case "offset":
+            return OffsetReset("offset", form.get_int("value", 0, INT64_MAX))
+        case "shift":
+            return OffsetReset("shift", form.get_int("value", -INT64_MAX, INT64_MAX))
+    raise FormError("Choose where to move the offsets.", "strategy")
 
 
 async def _list_offsets(
     page: PageContext, partitions: Iterable[TopicPartition], timestamp: int
 ) -> dict[TopicPartition, int]:
-    by_leader: dict[int, dict[str, list[ListOffsetsPartition]]] = defaultdict(lambda: defaultdict(list))
-    async for topic, index in sliced(partitions):
-        entry = ListOffsetsPartition(partition_index=index, timestamp=timestamp)
-        by_leader[page.client.find_leader(topic, index)][topic].append(entry)
+    by_leader = defaultdict(list)
+    async for tp in sliced(partitions):
+        by_leader[page.client.find_leader(*tp)].append(tp)
     offsets = {}
-    for node_id, topics in by_leader.items():
-        request = ListOffsetsRequest(
-            replica_id=_CONSUMER_REPLICA_ID,
-            topics=[ListOffsetsTopic(name=name, partitions=entries) for name, entries in topics.items()],
-            timeout_ms=REQUEST_TIMEOUT_MS,
-        )
-        response = await page.client.request(request, node_id=node_id)
-        async for name, result in sliced((each.name, result) for each in response.topics for result in each.partitions):
-            if result.error_code:
-                raise FormError(f"Partition {result.partition_index} of {name}: {describe_error(result)}")
-            offsets[TopicPartition(name, result.partition_index)] = result.offset
+    for node_id, led in by_leader.items():
+        build = partial(requests.build_list_offsets, led, timestamp, timeout_ms=REQUEST_TIMEOUT_MS)
+        response = await page.client.request(await page.run_in_executor(build), node_id=node_id)
+        async for tp, code, offset in sliced(requests.parse_list_offsets(response)):
+            if code:
+                raise FormError(f"Partition {tp.partition} of {tp.topic}: {describe_error(code)}")
+            offsets[tp] = offset
     return offsets
-
-
-def _group_by_topic(changes: Iterable[OffsetChange]) -> dict[str, list[OffsetChange]]:
-    by_topic = defaultdict(list)
-    for change in changes:
-        by_topic[change.topic].append(change)
-    return by_topic
 
 
 def _encode_plan(changes: Iterable[OffsetChange], image: MetadataImage) -> str:
     """Return a line "name id partition_old_new_end..." for each topic. The id detects a re-created topic."""
     return "\n".join(
         " ".join([name, _get_topic_id(image, name).hex(), *map(_encode_change, rows)])
-        for name, rows in _group_by_topic(changes).items()
+        for name, rows in groupby(changes, attrgetter("topic"))
     )
 
 
@@ -239,7 +237,7 @@ def _decode_plan(plan: str, group: Group) -> list[OffsetChange]:
                 partition, previewed_old, new, end = map(int, entry.split("_"))
                 if not (0 <= partition <= INT32_MAX and 0 <= new <= end <= INT64_MAX) or len(changes) == MAX_PARTITIONS:
                     raise ValueError(entry)
-                old = _get_old_offset(group, TopicPartition(topic, partition))
+                old = group.offsets.get(TopicPartition(topic, partition))
                 note = _STALE_NOTE if old is not None and old < min(previewed_old, new) else ""
                 changes.append(OffsetChange(topic, partition, old, new, end, note))
             if not entries:
@@ -250,24 +248,23 @@ def _decode_plan(plan: str, group: Group) -> list[OffsetChange]:
 
 
 async def _apply(page: PageContext, form: Form, group: Group, changes: list[OffsetChange]) -> HttpResponse:
-    topics = {}
+    topic_ids = {}
     async for line in sliced(form["plan"].split("\n")):
         name, topic_id, _ = line.split(" ", 2)
-        topics[name] = _find_topic(page, name)
-        if topics[name].topic_id.hex() != topic_id:
+        topic_ids[name] = _find_topic(page, name).topic_id
+        if topic_ids[name].hex() != topic_id:
             raise FormError(f"The topic {name} was deleted and created again. Preview the offsets again.")
     if any(row.note == _STALE_NOTE for row in changes):
         raise FormError("The group's offsets have changed, and this would now skip more records. Preview them again.")
-    build = _build_share_request if group.is_share else _build_commit_request
-    request = await page.run_in_executor(lambda: build(page.name, _group_by_topic(changes), topics))
-
-    def get_results(response: Any) -> list[Any]:
-        if group.is_share and response.error_code:
-            return [response]
-        return [
-            row for topic in (response.responses if group.is_share else response.topics) for row in topic.partitions
-        ]
-
+    build = (
+        requests.build_alter_share_offsets
+        if group.is_share
+        else partial(requests.build_offset_commit, topic_ids=topic_ids)
+    )
+    get_results = requests.parse_alter_share_offsets if group.is_share else requests.parse_offset_commit
+    request = await page.run_in_executor(
+        lambda: build(page.name, {TopicPartition(row.topic, row.partition): row.new for row in changes})
+    )
     details = {
         "group": page.name,
         "partitions": str(len(changes)),
@@ -275,28 +272,3 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
     }
     await send_action(page, "reset_offsets", request, get_results, details=details, node_id=group.coordinator_id)
     return redirect("groups", page.name)
-
-
-def _build_commit_request(
-    group_id: str, changes: Mapping[str, list[OffsetChange]], topics: Mapping[str, TopicImage]
-) -> Any:
-    request = commit.OffsetCommitRequest(group_id=group_id)
-    for name, rows in changes.items():
-        partitions = [
-            commit.OffsetCommitRequestPartition(partition_index=row.partition, committed_offset=row.new) for row in rows
-        ]
-        request.topics.append(commit.OffsetCommitRequestTopic(topic_id=topics[name].topic_id, partitions=partitions))
-    return request
-
-
-def _build_share_request(
-    group_id: str, changes: Mapping[str, list[OffsetChange]], topics: Mapping[str, TopicImage]
-) -> Any:
-    request = alter.AlterShareGroupOffsetsRequest(group_id=group_id)
-    for name, rows in changes.items():
-        partitions = [
-            alter.AlterShareGroupOffsetsRequestPartition(partition_index=row.partition, start_offset=row.new)
-            for row in rows
-        ]
-        request.topics.append(alter.AlterShareGroupOffsetsRequestTopic(topic_name=name, partitions=partitions))
-    return request

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
+from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
@@ -22,11 +23,9 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.actions.topics import INTERNAL_TOPIC_REASON
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.server import HttpResponse
-from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
 
-ACKS_ALL = -1
 MAX_HEADERS = 1000
 
 
@@ -37,18 +36,15 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms))
-        data = TopicProduceData(
-            topic_id=topic.topic_id, partition_data=[PartitionProduceData(index=partition, records=batch)]
-        )
         response = await send_action(
             page,
             "produce",
-            ProduceRequest(acks=ACKS_ALL, timeout_ms=REQUEST_TIMEOUT_MS, topic_data=[data]),
-            lambda response: response.responses[0].partition_responses,
+            build_produce(topic.name, {partition: batch}, timeout_ms=REQUEST_TIMEOUT_MS, topic_id=topic.topic_id),
+            parse_produce,
             details={"topic": topic.name, "partition": str(partition)},
             node_id=page.client.find_leader(topic.name, partition),
         )
-        offset = response.responses[0].partition_responses[0].base_offset
+        offset = parse_produce(response)[0].base_offset
         return redirect("topics", topic.name, "produce", produced_partition=partition, produced_offset=offset)
 
     return await handle_form(

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from odradek.broker.metadata.image import TOPIC_RESOURCE
+from odradek.broker.client.requests import TOPIC_RESOURCE, build_alter_configs, build_describe_configs
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS
 from odradek.broker.web.console.actions.forms import (
     INT64_MAX,
@@ -23,17 +23,11 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.formatting import format_bytes, format_milliseconds
 from odradek.broker.web.server import HttpError, HttpResponse
-from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, OneOf
+from odradek.config.definition import ConfigKey, ConfigType, OneOf
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
-from odradek.protocol.messages.incremental_alter_configs import (
-    AlterableConfig,
-    AlterConfigsResource,
-    IncrementalAlterConfigsRequest,
-)
 
 SOURCE_LABELS: dict[int, str] = {
     ConfigSource.DYNAMIC_TOPIC: "topic override",
@@ -120,13 +114,10 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
         if warning and form["confirmed"] != change:  # a confirmation does not carry over to another value
             form["change"] = change
             raise FormError(warning, "confirmed")
-        operation = AlterConfigOpType.DELETE if is_revert else AlterConfigOpType.SET
-        config = AlterableConfig(name=name, config_operation=operation, value=None if is_revert else value)
-        resource = AlterConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=topic.name, configs=[config])
         await send_action(
             page,
             "revert_setting" if is_revert else "change_setting",
-            IncrementalAlterConfigsRequest(resources=[resource]),
+            build_alter_configs(TOPIC_RESOURCE, topic.name, [(name, None if is_revert else value)]),
             lambda response: response.responses,
             details={"topic": topic.name, "setting": name, "old": setting.value, "new": value},
         )
@@ -141,12 +132,11 @@ async def describe_settings(page: PageContext) -> dict[str, Setting] | None:
     Raises:
         HttpError: The broker is not ready, or the topic has just been deleted (503).
     """
-    resource = DescribeConfigsResource(resource_type=TOPIC_RESOURCE, resource_name=page.name, configuration_keys=None)
-    (result,) = (await page.client.request(DescribeConfigsRequest(resources=[resource]))).results
+    (result,) = (await page.client.request(build_describe_configs(TOPIC_RESOURCE, [page.name]))).results
     if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
         return None
     if result.error_code:
-        raise HttpError("503 Service Unavailable", describe_error(result))
+        raise HttpError("503 Service Unavailable", describe_error(result.error_code, result.error_message))
     entries = sorted(
         (entry for entry in result.configs if entry.name in TOPIC_KEYS),
         key=lambda entry: (entry.name not in COMMON_SETTINGS, entry.name),

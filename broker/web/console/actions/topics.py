@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from odradek.broker.client.requests import BROKER_DEFAULT, build_create_topic
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.security.acl import (
     CLUSTER_CREATE,
@@ -28,10 +29,8 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpResponse
-from odradek.protocol.messages.create_topics import CreatableTopic, CreatableTopicConfig, CreateTopicsRequest
 from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
 
-BROKER_DEFAULT = -1
 MAX_REPLICATION_FACTOR = 2**15 - 1
 INTERNAL_TOPIC_REASON = (
     "The broker keeps its own state in this topic, so the console does not write to it or delete it."
@@ -54,17 +53,17 @@ async def create_topic(page: PageContext) -> PageRenderers | HttpResponse:
 
 async def _submit_creation(page: PageContext, form: Form) -> HttpResponse:
     name = form.get_text("name")
-    topic = CreatableTopic(
-        name=name,
-        num_partitions=form.get_int("partitions", 1, INT32_MAX, default=BROKER_DEFAULT),
-        replication_factor=form.get_int("replication_factor", 1, MAX_REPLICATION_FACTOR, default=BROKER_DEFAULT),
-    )
+    partition_count = form.get_int("partitions", 1, INT32_MAX, default=BROKER_DEFAULT)
+    factor = form.get_int("replication_factor", 1, MAX_REPLICATION_FACTOR, default=BROKER_DEFAULT)
+    configs = []
     for line in filter(str.strip, form.get_text("settings").split("\n")):
         key, separator, value = line.partition("=")
         if not separator:
             raise FormError("Enter one setting per line, as name=value.", "settings")
-        topic.configs.append(CreatableTopicConfig(name=key.strip(), value=value.strip()))
-    request = CreateTopicsRequest(topics=[topic], timeout_ms=REQUEST_TIMEOUT_MS)
+        configs.append((key.strip(), value.strip()))
+    request = build_create_topic(
+        name, timeout_ms=REQUEST_TIMEOUT_MS, partition_count=partition_count, replication_factor=factor, configs=configs
+    )
     await send_action(page, "create_topic", request, lambda response: response.topics, details={"topic": name})
     return redirect("topics", name) if page.user.is_authorized(TOPIC_DESCRIBE, name) else redirect("topics")
 

@@ -192,8 +192,8 @@ class ConsumptionReader:
         if peers is None or (client := peers.client) is None:
             return
         from odradek.broker.api.fetch.end_offsets import list_peer_offsets
-        from odradek.broker.api.fetch.list_offsets import LATEST
         from odradek.broker.cluster.peers.client import PeerUnavailable
+        from odradek.protocol.messages.list_offsets import LATEST
 
         stuck = {(topic, each.partition) for (_, topic), partitions in lags.items() for each in find_stuck(partitions)}
         keys_by_leader: defaultdict[int, list[tuple[str, int]]] = defaultdict(list)

@@ -7,17 +7,22 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.requests import (
+    MAX_FETCH_VERSION,
+    build_fetch,
+    build_list_offsets,
+    parse_fetch,
+    parse_list_offsets,
+)
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.web.console.client import ConsoleClient, QuotaExceeded
 from odradek.broker.web.server import HttpError
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
 from odradek.protocol.messages.describe_producers import DescribeProducersRequest, TopicRequest
-from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, PartitionData
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
+from odradek.protocol.messages.fetch import FetchRequest, PartitionData
 
-FETCH_VERSION = 12
-"""The last version that identifies topics by name."""
 LIST_OFFSETS_TIMEOUT_MS = 5_000
 
 
@@ -54,9 +59,8 @@ class TopicClient:
         """
         offsets = {}
         for leader, indexes in (await self._group_by_leader(partitions, errors)).items():
-            entries = [ListOffsetsPartition(partition_index=index, timestamp=timestamp) for index in indexes]
-            topics = [ListOffsetsTopic(name=self._topic, partitions=entries)]
-            request = ListOffsetsRequest(replica_id=replica_id, topics=topics, timeout_ms=LIST_OFFSETS_TIMEOUT_MS)
+            keys = ((self._topic, index) for index in indexes)
+            request = build_list_offsets(keys, timestamp, timeout_ms=LIST_OFFSETS_TIMEOUT_MS, replica_id=replica_id)
             try:
                 response = await self._client.request(request, node_id=leader)
             except QuotaExceeded:
@@ -64,11 +68,11 @@ class TopicClient:
             except HttpError as error:
                 errors.update(dict.fromkeys(indexes, str(error)))
                 continue
-            for result in response.topics[0].partitions:
-                if result.error_code:
-                    errors[result.partition_index] = ErrorCode.for_code(result.error_code).name
+            for (_, index), code, offset in parse_list_offsets(response):
+                if code:
+                    errors[index] = ErrorCode.for_code(code).name
                 else:
-                    offsets[result.partition_index] = result.offset
+                    offsets[index] = offset
         return offsets
 
     async def get_offset(self, partition: int, timestamp: int) -> int:
@@ -90,10 +94,10 @@ class TopicClient:
         """
         if (partition, offset) in self._prefetched:
             return self._prefetched.pop((partition, offset))
-        response = await self._request(partition, self._build_fetch({partition: offset}, max_bytes), FETCH_VERSION)
+        response = await self._request(partition, self._build_fetch({partition: offset}, max_bytes), MAX_FETCH_VERSION)
         if response.error_code:
             raise PartitionUnavailable(ErrorCode.for_code(response.error_code).name)
-        return response.responses[0].partitions[0] if response.responses else None
+        return parse_fetch(response).get(TopicPartition(self._topic, partition))
 
     async def prefetch(self, offsets: dict[int, int], max_bytes: int) -> None:
         """Fetch several partitions with one request per leader, and keep the results that have records for `fetch`."""
@@ -101,17 +105,14 @@ class TopicClient:
         for leader, indexes in (await self._group_by_leader(offsets, {})).items():
             request = self._build_fetch({index: offsets[index] for index in indexes}, max_bytes)
             with suppress(HttpError):  # `fetch` reports it
-                response = await self._client.request(request, node_id=leader, version=FETCH_VERSION)
-                for result in (result for topic in response.responses for result in topic.partitions if result.records):
-                    self._prefetched[result.partition_index, offsets[result.partition_index]] = result
+                response = await self._client.request(request, node_id=leader, version=MAX_FETCH_VERSION)
+                for (_, index), result in parse_fetch(response).items():
+                    if result.records:
+                        self._prefetched[index, offsets[index]] = result
 
     def _build_fetch(self, offsets: dict[int, int], max_bytes: int) -> FetchRequest:
-        entries = [
-            FetchPartition(partition=partition, fetch_offset=offset, partition_max_bytes=max_bytes)
-            for partition, offset in offsets.items()
-        ]
-        topics = [FetchTopic(topic=self._topic, partitions=entries)]
-        return FetchRequest(replica_id=DEBUGGING_REPLICA_ID, min_bytes=1, topics=topics)
+        positions = {TopicPartition(self._topic, index): offset for index, offset in offsets.items()}
+        return build_fetch(positions, partition_max_bytes=max_bytes, replica_id=DEBUGGING_REPLICA_ID)
 
     async def _group_by_leader(self, partitions: Iterable[int], errors: dict[int, str]) -> dict[int, list[int]]:
         by_leader: defaultdict[int, list[int]] = defaultdict(list)

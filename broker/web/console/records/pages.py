@@ -8,7 +8,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -29,6 +28,7 @@ from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.config.validation import is_scheduled
 from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.errors import InvalidBatch

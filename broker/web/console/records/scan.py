@@ -22,7 +22,6 @@ from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, EARLIEST_LOCAL
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.web.console.client import QuotaExceeded
@@ -31,6 +30,7 @@ from odradek.broker.web.console.records.content import SCHEMA_PREFIX_SIZE, Previ
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
+from odradek.protocol.messages.list_offsets import EARLIEST, EARLIEST_LOCAL
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, has_valid_crc, iter_batches
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type

@@ -18,6 +18,7 @@ from odradek.broker.client.errors import (
     UnsupportedApiError,
     single_result,
 )
+from odradek.broker.client.requests import parse_list_offsets
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
@@ -66,14 +67,6 @@ def topic(leader, partitions=1, **values):
 def list_offsets_response(code, offset=7):
     row = ListOffsetsPartitionResponse(partition_index=0, error_code=code, offset=offset)
     return ListOffsetsResponse(topics=[ListOffsetsTopicResponse(name="t", partitions=[row])])
-
-
-def parse_offsets(response):
-    return [
-        (TopicPartition(topic_response.name, row.partition_index), row.error_code, row.offset)
-        for topic_response in response.topics
-        for row in topic_response.partitions
-    ]
 
 
 def test_connection_refused():
@@ -156,8 +149,8 @@ def test_api_versions_falls_back_to_supported_version():
         ApiVersionsResponse(error_code=35, api_keys=rows), ApiVersionsResponse(api_keys=rows)
     )
     with ScriptedBroker({ApiKey.API_VERSIONS: legacy_handler}) as peer, ClusterClient(peer.address) as client:
-        assert client.connection().latest_usable_version(ApiKey.METADATA) == 1
-        assert [request.version for request in peer.received] == [4, 2]
+        client.fetch_metadata()
+        assert [request.version for request in peer.received] == [4, 2, 1]
 
 
 def test_reconnects_when_reused_connection_is_closed():
@@ -221,7 +214,7 @@ def test_requests_follow_leader_change():
         first.handlers[ApiKey.LIST_OFFSETS] = lambda _: list_offsets_response(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         second.handlers[ApiKey.LIST_OFFSETS] = lambda _: list_offsets_response(0, 42)
         with ClusterClient(first.address, clock.client_config()) as client:
-            results = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_offsets)
+            results = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_list_offsets)
         assert results == {T0: (None, 42)}
         assert clock.sleeps == [0.1, 0.2]
         assert (len(first.requests(ApiKey.LIST_OFFSETS)), len(second.requests(ApiKey.LIST_OFFSETS))) == (1, 1)
@@ -230,7 +223,7 @@ def test_requests_follow_leader_change():
 def test_unknown_partition_is_not_retried():
     clock = FakeClock()
     with ScriptedBroker() as peer, ClusterClient(peer.address, clock.client_config()) as client:
-        results = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_offsets)
+        results = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_list_offsets)
     error, _ = results[T0]
     assert isinstance(error, UnknownPartitionError) and error.message == "Partition t-0 does not exist."
     assert clock.sleeps == []
@@ -240,7 +233,9 @@ def test_non_retriable_partition_error_is_returned():
     with ScriptedBroker({ApiKey.LIST_OFFSETS: lambda _: list_offsets_response(ErrorCode.OFFSET_OUT_OF_RANGE)}) as peer:
         peer.handlers[ApiKey.METADATA] = lambda _: peer.metadata([topic(1)])
         with ClusterClient(peer.address) as client:
-            error, _ = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_offsets)[T0]
+            error, _ = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_list_offsets)[
+                T0
+            ]
     assert error is not None and error.code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
@@ -248,7 +243,7 @@ def test_partition_missing_from_response_is_an_error():
     responses = {ApiKey.LIST_OFFSETS: lambda _: ListOffsetsResponse(topics=[])}
     with ScriptedBroker(responses) as broker, ClusterClient(broker.address) as client:
         broker.handlers[ApiKey.METADATA] = lambda _: broker.metadata([topic(1)])
-        error, _ = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_offsets)[T0]
+        error, _ = client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_list_offsets)[T0]
     assert error is not None and error.message == "partition missing from response of broker 1"
 
 
@@ -280,7 +275,7 @@ def test_unreachable_leader_error_includes_advertised_address():
             ClusterClient(peer.address, clock.client_config(total_timeout_s=2)) as client,
             pytest.raises(BrokerConnectionError) as exc_info,
         ):
-            client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_offsets)
+            client.request_from_leaders([T0], lambda partitions: ListOffsetsRequest(), parse_list_offsets)
     assert exc_info.value.message == (
         f"cannot connect to 127.0.0.1:{port}: connection refused (advertised address of broker 5)"
     )

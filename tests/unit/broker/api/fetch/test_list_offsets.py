@@ -9,23 +9,23 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import (
-    EARLIEST,
-    EARLIEST_LOCAL,
-    EARLIEST_PENDING_UPLOAD,
-    LATEST,
-    LATEST_TIERED,
-    MAX_SEARCH_ATTEMPTS,
-    MAX_TIMESTAMP,
-    MIN_VERSION_BY_SPECIAL_TIMESTAMP,
-    ListOffsetsApi,
-)
+from odradek.broker.api.fetch.list_offsets import MAX_SEARCH_ATTEMPTS, MIN_VERSION_BY_SPECIAL_TIMESTAMP, ListOffsetsApi
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.reader import RemoteLogReader
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
+from odradek.protocol.messages.list_offsets import (
+    EARLIEST,
+    EARLIEST_LOCAL,
+    EARLIEST_PENDING_UPLOAD,
+    LATEST,
+    LATEST_TIERED,
+    MAX_TIMESTAMP,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsTopic,
+)
 from odradek.protocol.messages.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderPartition,

@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import (
+from odradek.broker.api.fetch.list_offsets import MAX_CONCURRENT_REMOTE_SEARCHES
+from odradek.broker.partition.partition import READ_COMMITTED
+from odradek.broker.remote import timestamps
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.list_offsets import (
     EARLIEST,
     EARLIEST_LOCAL,
     EARLIEST_PENDING_UPLOAD,
     LATEST,
     LATEST_TIERED,
-    MAX_CONCURRENT_REMOTE_SEARCHES,
     MAX_TIMESTAMP,
 )
-from odradek.broker.partition.partition import READ_COMMITTED
-from odradek.broker.remote import timestamps
-from odradek.protocol.errors import ErrorCode
 from odradek.storage.remote.layout import data_range
 from tests.support import batches
 from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost

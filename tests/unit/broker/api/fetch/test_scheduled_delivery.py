@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from odradek.broker.partition.partition import READ_COMMITTED
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, TOPIC, ScheduledTopicHarness
 from tests.unit.broker.api.fetch.test_handler import Consumer, offsets, wait_until
 from tests.unit.broker.api.fetch.test_read_committed import aborted, begin_transaction, end_transaction

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST, LATEST
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.delivery import search
 from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ

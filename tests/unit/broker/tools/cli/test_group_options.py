@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.client.consumer import StartPosition
-from odradek.broker.client.offsets import EARLIEST, LATEST
 from odradek.broker.tools.cli.consume import parse_options as parse_consume
 from odradek.broker.tools.cli.consume import run as run_consume
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.groups import parse_options as parse_groups
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from tests.support.scripted_broker import ScriptedBroker
 
 

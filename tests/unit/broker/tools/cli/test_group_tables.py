@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from odradek.broker.client.cluster import BrokerNode, TopicPartition
 from odradek.broker.client.groups import ConsumerGroupDescription, ConsumerGroupListing, MemberDescription
+from odradek.broker.tools.cli.group_commands import format_assignment, state_warning
 from odradek.broker.tools.cli.groups import (
     PartitionAssignmentState,
-    format_assignment,
     format_list_table,
     format_members_table,
     format_offsets_table,
     format_state_table,
-    state_warning,
 )
 
 PARTITION = TopicPartition("a-topic-with-a-long-name", 3)
@@ -75,6 +74,6 @@ def test_assignment_groups_partitions_by_topic():
 
 
 def test_only_empty_and_rebalancing_states_warn():
-    assert state_warning("g", "Stable") is None
-    assert state_warning("g", "Empty") == "Consumer group 'g' has no active members."
-    assert state_warning("g", "Reconciling") == "Warning: Consumer group 'g' is rebalancing."
+    assert state_warning("g", "Stable", "consumer") is None
+    assert state_warning("g", "Empty", "consumer") == "Consumer group 'g' has no active members."
+    assert state_warning("g", "Reconciling", "consumer") == "Warning: Consumer group 'g' is rebalancing."

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.groups import parse_datetime_ms, parse_duration_ms
+from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms, parse_duration_ms
 
 
 @pytest.mark.parametrize(

@@ -10,13 +10,13 @@ from unittest import mock
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import EARLIEST
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records import pages, scan
 from odradek.broker.web.console.records.query import RecordFilter, RecordQuery
 from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
+from odradek.protocol.messages.list_offsets import EARLIEST
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.bombs import build_bomb

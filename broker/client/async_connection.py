@@ -1,0 +1,83 @@
+"""An asyncio connection to one broker. This is the only module of the client that imports asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.connection_state import ConnectionState, Exchange
+from odradek.broker.client.errors import ConnectionClosedError
+from odradek.protocol.headers import SIZE_PREFIX_BYTES
+
+_RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+class AsyncConnection:
+    """A connection with one request in flight. It does not negotiate API versions.
+
+    The caller sets the deadlines, and must close the connection after any exception, including cancellation. The
+    methods raise OSError for socket and TLS errors, and ClientError for all other failures.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, config: ClientConfig) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._now_s = config.now_s
+        self._state = ConnectionState("the peer", config)
+        self._expires_s = math.inf
+
+    @classmethod
+    async def open(cls, host: str, port: int, config: ClientConfig, run_in_executor: _RunInExecutor) -> AsyncConnection:
+        """Connect and log in.
+
+        Args:
+            host: Broker host name or IP address.
+            port: Broker port.
+            config: Client id, size limit and security settings.
+            run_in_executor: Runs the steps of the SASL login.
+        """
+        connection = cls(*await asyncio.open_connection(host, port, ssl=config.ssl_context), config)
+        if config.sasl is not None:
+            try:
+                await connection._authenticate(connection._state.authenticate(config.sasl), run_in_executor)
+            except BaseException:
+                connection.close()
+                raise
+        return connection
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the connection is open and its SASL session is not about to end."""
+        return not (self._reader.at_eof() or self._writer.is_closing() or self._now_s() >= self._expires_s)
+
+    def close(self) -> None:
+        """Close the socket immediately."""
+        self._writer.transport.abort()
+
+    async def request(self, message: Any, version: int) -> Any:
+        """Send a request in the given API version and return its response."""
+        frame, in_flight = self._state.encode_frame(message, version)
+        self._writer.write(frame)
+        try:
+            size = self._state.decode_size(await self._reader.readexactly(SIZE_PREFIX_BYTES))
+            return self._state.decode_frame(await self._reader.readexactly(size), in_flight)
+        except asyncio.IncompleteReadError as error:
+            raise ConnectionClosedError("connection closed") from error
+
+    async def _authenticate(self, exchange: Exchange[float], run_in_executor: _RunInExecutor) -> None:
+        started_s, response = self._now_s(), None
+        while isinstance(step := await run_in_executor(partial(_resume, exchange, response)), tuple):
+            response = await self.request(*step)
+        self._expires_s = started_s + step
+
+
+def _resume(exchange: Exchange[float], response: Any) -> tuple[Any, int] | float:
+    """Return the next request of an exchange, or its result. A future cannot carry StopIteration."""
+    try:
+        return exchange.send(response)
+    except StopIteration as end:
+        return float(end.value)

@@ -1,0 +1,170 @@
+"""What `odradek groups` and `odradek share-groups` have in common, apart from `--reset-offsets`."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition, group_by_topic
+from odradek.broker.client.config import ClientConfig
+from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.groups import (
+    CONSUMER_PROTOCOL_TYPES,
+    ConsumerGroupDescription,
+    list_groups,
+)
+from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.output import print_json, print_lines
+
+REBALANCING_STATES = frozenset({"PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"})
+
+
+def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int) -> CommandParser:
+    """Build a parser with the options that the commands for consumer groups and share groups have in common."""
+    description = f"List, describe and delete {group_type} groups, and reset or delete their offsets."
+    parser = CommandParser(command, description)
+    add_connection_options(parser)
+    add = parser.add_argument
+    add("--list", action="store_true", help=f"list all {group_type} groups")
+    add("--describe", action="store_true", help="describe group offsets and lag, members or state")
+    add("--delete", action="store_true", help="delete empty groups and their offsets")
+    add("--reset-offsets", action="store_true", help="reset the offsets of empty or new groups")
+    add("--delete-offsets", action="store_true", help="delete a group's offsets for the given topics")
+    add("--group", action="append", default=[], metavar="GROUP", help=f"{group_type} group to act on (repeatable)")
+    add("--all-groups", action="store_true", help=f"apply to all {group_type} groups")
+    add(
+        "--topic",
+        action="append",
+        default=[],
+        metavar="TOPIC[:0,1]",
+        help="topic whose offsets to reset or delete (repeatable); partitions can follow, except to delete share state",
+    )
+    add("--all-topics", action="store_true", help="with --reset-offsets: apply to all partitions that have offsets")
+    add("--offsets", action="store_true", help="with --describe: show offsets and lag per partition (default)")
+    add("--members", action="store_true", help="with --describe: show group members")
+    add(
+        "--state",
+        nargs="?",
+        const="",
+        metavar="STATES",
+        help="show each group's state; with --list and a value, list only groups in those states",
+    )
+    add("--verbose", action="store_true", help="with --describe: also show epochs and assignments")
+    add(
+        "--timeout",
+        type=int,
+        default=default_timeout_ms,
+        metavar="MS",
+        help=f"timeout for each request, including its retries, in milliseconds (default: {default_timeout_ms})",
+    )
+    add("--dry-run", action="store_true", help="with --reset-offsets: only show the new offsets (default)")
+    add("--execute", action="store_true", help="with --reset-offsets: store the new offsets")
+    add("--to-offset", type=int, metavar="OFFSET", help="reset to the given offset")
+    add(
+        "--to-datetime",
+        metavar="DATETIME",
+        help="reset to the offset at DATETIME (YYYY-MM-DDTHH:mm:ss.SSS; default time zone: UTC)",
+    )
+    add("--to-earliest", action="store_true", help="reset to the earliest offset")
+    add("--to-latest", action="store_true", help="reset to the latest offset")
+    return parser
+
+
+def run_action(options: Namespace, action: Callable[[ClusterClient, Namespace], int]) -> int:
+    """Run an action with a client that applies --timeout, and return its exit status."""
+    timeout_s = options.timeout / 1000
+    with open_client(options, ClientConfig(request_timeout_s=timeout_s, total_timeout_s=timeout_s)) as client:
+        return action(client, options)
+
+
+def select_group_ids(
+    client: ClusterClient, options: Namespace, protocol_types: Collection[str] = CONSUMER_PROTOCOL_TYPES
+) -> list[str]:
+    """Return the sorted values of --group, or with --all-groups the groups of some protocol types."""
+    if options.all_groups:
+        return [group.group_id for group in list_groups(client, protocol_types=protocol_types)]
+    return sorted(set(options.group))
+
+
+def parse_choices(label: str, text: str | None, valid_names: Sequence[str]) -> list[str]:
+    """Parse a comma-separated, case-insensitive list of names, rejecting unknown ones."""
+    names = {name.lower(): name for name in valid_names}
+    requested = [value.strip() for value in (text or "").split(",") if value.strip()]
+    unknown = [value for value in requested if value.lower() not in names]
+    if unknown:
+        raise CommandError(f"Invalid {label} list {text!r}. Valid {label} are: {', '.join(valid_names)}")
+    return [names[value.lower()] for value in requested]
+
+
+def describe_groups(
+    group_ids: Iterable[str],
+    describe: Callable[[str], ConsumerGroupDescription],
+    show: Callable[[ConsumerGroupDescription], None],
+    group_type: str,
+) -> int:
+    """Call `describe` and then `show` for each group, print any warnings and errors, and return the exit status."""
+    status = 0
+    for group_id in group_ids:
+        try:
+            group = describe(group_id)
+            if (warning := state_warning(group_id, group.state, group_type)) is not None:
+                print(f"\n{warning}", file=sys.stderr)
+            show(group)
+        except ResponseError as error:
+            print(f"odradek: {error.message}", file=sys.stderr)
+            status = 1
+    return status
+
+
+def state_warning(group_id: str, state: str, group_type: str) -> str | None:
+    """Return the warning for an empty or rebalancing group, otherwise None."""
+    if state == "Empty":
+        return f"{group_type.title()} group '{group_id}' has no active members."
+    if state in REBALANCING_STATES:
+        return f"Warning: {group_type.title()} group '{group_id}' is rebalancing."
+    return None
+
+
+def format_assignment(partitions: Iterable[TopicPartition]) -> str | None:
+    """Format partitions as `topic:0,1;other:0`, or return None if there are none."""
+    by_topic = group_by_topic(sorted(partitions))
+    return ";".join(f"{topic}:{','.join(map(str, indexes))}" for topic, indexes in by_topic.items()) or None
+
+
+def coordinator_to_json(group: ConsumerGroupDescription) -> dict[str, Any]:
+    """Return the id and address of a group's coordinator."""
+    return {"id": group.coordinator.id, "host": group.coordinator.host, "port": group.coordinator.port}
+
+
+def delete_groups(group_ids: Sequence[str], delete: Callable[[str], None], group_type: str, *, as_json: bool) -> int:
+    """Call `delete` for each group, print the outcomes and return the exit status."""
+    errors_by_group: dict[str, str] = {}
+    for group_id in group_ids:
+        try:
+            delete(group_id)
+        except ResponseError as error:
+            errors_by_group[group_id] = error.message
+    deleted = [group_id for group_id in group_ids if group_id not in errors_by_group]
+    if as_json:
+        for group_id in group_ids:
+            print_json({"group": group_id, "error": errors_by_group.get(group_id)})
+    elif not errors_by_group:
+        print_lines([f"Deletion of requested {group_type} groups ({_join_quoted(deleted)}) was successful."])
+    else:
+        print_lines(["", f"Error: Deletion of some {group_type} groups failed:"])
+        print_lines(
+            f"* Group '{group_id}' could not be deleted due to: {reason}"
+            for group_id, reason in errors_by_group.items()
+        )
+        if deleted:
+            print_lines(["", f"These {group_type} groups were deleted successfully: {_join_quoted(deleted)}"])
+    return 1 if errors_by_group else 0
+
+
+def _join_quoted(names: Sequence[str]) -> str:
+    return ", ".join(f"'{name}'" for name in names)

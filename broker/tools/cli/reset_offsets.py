@@ -1,0 +1,215 @@
+"""The `--reset-offsets` action of `odradek groups` and `odradek share-groups`."""
+
+from __future__ import annotations
+
+import csv
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.cluster import TopicPartition
+from odradek.broker.client.errors import ResponseError, UnknownPartitionError
+from odradek.broker.client.groups import (
+    ConsumerGroupDescription,
+)
+from odradek.broker.client.offset_reset import OffsetReset
+from odradek.broker.client.offsets import list_offsets, require_offsets
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
+from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
+from odradek.protocol.errors import ErrorCode
+
+MISSING_EXECUTE_WARNING = (
+    "WARN: No action will be performed as the --execute option is missing. Add the --dry-run option to suppress"
+    " this warning."
+)
+
+PartitionOffsets = dict[TopicPartition, int]
+ResetPlans = dict[str, PartitionOffsets]
+"""New offsets by group id."""
+
+
+def select_reset_scenario(parser: CommandParser, options: Namespace, supported: Sequence[str]) -> None:
+    """Validate the --reset-offsets options and store the chosen scenario in `options.scenario`."""
+    if options.dry_run and options.execute:
+        parser.error("--reset-offsets only accepts one of --execute and --dry-run")
+    scenarios = [name for name in supported if has_option(options, name)]
+    if len(scenarios) > 1:
+        parser.error(f"{option_name(scenarios[0])} cannot be used with {option_name(scenarios[1])}")
+    if not scenarios:
+        parser.error(f"--reset-offsets requires one of: {', '.join(map(option_name, supported))}")
+    if not (options.topic or options.all_topics or options.from_file is not None):
+        parser.error("One of the reset scopes should be defined: --all-topics, --topic")
+    options.scenario = scenarios[0]
+
+
+def fetch_group_state(describe: Callable[[str], ConsumerGroupDescription], group_id: str) -> str:
+    """Return a group's state. An unknown group counts as Dead, so its offsets can be set."""
+    try:
+        return describe(group_id).state
+    except ResponseError as error:
+        if error.code != ErrorCode.GROUP_ID_NOT_FOUND:
+            raise
+        return "Dead"
+
+
+class OffsetResetPlanner:
+    """Looks up the new offsets that the options select. Warns if there is neither --execute nor --dry-run."""
+
+    def __init__(self, client: ClusterClient, options: Namespace) -> None:
+        if not options.dry_run and not options.execute:
+            print(MISSING_EXECUTE_WARNING, file=sys.stderr)
+        self._client = client
+        self._options = options
+        self._file_plans = read_reset_plans(options.from_file, options.group) if options.from_file is not None else {}
+
+    def plan(
+        self, group_id: str, fetch_offsets: Callable[[ClusterClient, str], Mapping[TopicPartition, int | None]]
+    ) -> PartitionOffsets:
+        """Return a group's new offsets without storing them, and warn about those that differ from the request.
+
+        Args:
+            group_id: The group.
+            fetch_offsets: Returns a group's current offsets. It is called only if they are needed.
+
+        Raises:
+            ClientError: An offset lookup failed, or there is no offset to shift.
+            CommandError: The reset options are invalid for this group.
+        """
+        client, options = self._client, self._options
+        committed: Mapping[TopicPartition, int | None] = {}
+        if options.scenario == "from_file":
+            if group_id not in self._file_plans:
+                raise CommandError(f"{options.from_file} has no offsets for the group {group_id!r}")
+            resets = {tp: OffsetReset("offset", offset) for tp, offset in self._file_plans[group_id].items()}
+        else:
+            reset = _parse_reset(options)
+            if options.all_topics or reset.strategy in ("current", "shift"):
+                committed = fetch_offsets(client, group_id)
+            resets = dict.fromkeys(
+                committed if options.all_topics else resolve_partitions(client, options.topic), reset
+            )
+        lookups: dict[int, list[TopicPartition]] = {}
+        for tp, reset in resets.items():
+            for timestamp in reset.required_timestamps(committed.get(tp)):
+                lookups.setdefault(timestamp, []).append(tp)
+        listed = {
+            timestamp: require_offsets(list_offsets(client, tps, timestamp)) for timestamp, tps in lookups.items()
+        }
+        planned = {tp: reset.plan(tp, committed.get(tp), listed) for tp, reset in resets.items()}
+        for tp, (offset, requested) in planned.items():
+            if requested is None and not options.json:
+                warning = f"Partition {tp.partition} from topic {tp.topic} is empty"
+                print_lines(["", f"Warn: {warning}. Falling back to latest known offset."])
+            elif requested is not None and requested != offset:
+                comparison = "higher than latest" if requested > offset else "lower than earliest"
+                warning = f"New offset ({requested}) is {comparison} offset for topic partition {tp}"
+                print(f"WARN: {warning}. Value will be set to {offset}", file=sys.stderr)
+        return {tp: new.offset for tp, new in planned.items()}
+
+
+def _parse_reset(options: Namespace) -> OffsetReset:
+    match options.scenario:
+        case "to_offset":
+            return OffsetReset("offset", options.to_offset)
+        case "shift_by":
+            return OffsetReset("shift", options.shift_by)
+        case "to_datetime":
+            timestamp_ms = parse_datetime_ms(options.to_datetime)
+        case "by_duration":
+            timestamp_ms = int(time.time() * 1000) - parse_duration_ms(options.by_duration)
+        case _:  # --to-earliest, --to-latest or --to-current
+            return OffsetReset(options.scenario.removeprefix("to_"))
+    if timestamp_ms < 0:
+        raise CommandError("Invalid time: must not be before 1970")
+    return OffsetReset("time", timestamp_ms)
+
+
+def parse_datetime_ms(text: str) -> int:
+    """Parse an ISO 8601 date and time (UTC by default) to epoch milliseconds, or raise CommandError."""
+    time_ms = parse_iso_datetime_ms(text)
+    if time_ms is None or "T" not in text:
+        raise CommandError(f"Invalid date {text[:80]!r}: expected YYYY-MM-DDTHH:mm:ss.SSS, optionally with a time zone")
+    return time_ms
+
+
+def parse_duration_ms(text: str) -> int:
+    """Parse an ISO 8601 duration (PnDTnHnMnS) to milliseconds, or raise CommandError."""
+    duration_ms = parse_iso_duration_ms(text)
+    if duration_ms is None:
+        raise CommandError(f"Invalid duration {text[:80]!r}: expected PnDTnHnMnS, such as P7D or PT1H30M")
+    return duration_ms
+
+
+def resolve_partitions(client: ClusterClient, arguments: Iterable[str]) -> list[TopicPartition]:
+    """Expand `topic` and `topic:0,1` arguments into a sorted list of partitions."""
+    partitions: dict[TopicPartition, None] = {}
+    for argument in arguments:
+        topic, colon, indexes = argument.partition(":")
+        partitions.update(
+            dict.fromkeys(
+                _parse_partition_list(argument, indexes, topic) if colon else fetch_topic_partitions(client, topic)
+            )
+        )
+    return sorted(partitions)
+
+
+def fetch_topic_partitions(client: ClusterClient, topic: str) -> list[TopicPartition]:
+    """Return a topic's partitions, raising UnknownPartitionError if the topic does not exist."""
+    cluster = client.fetch_metadata([topic])
+    partitions = cluster.partitions_for_topic(topic)
+    if not partitions:
+        topic_metadata = cluster.topics.get(topic)
+        raise UnknownPartitionError(
+            topic_metadata.error_code if topic_metadata is not None else 3, f"Topic {topic} does not exist."
+        )
+    return partitions
+
+
+def _parse_partition_list(argument: str, indexes: str, topic: str) -> list[TopicPartition]:
+    try:
+        return [TopicPartition(topic, int(index)) for index in indexes.split(",")]
+    except ValueError:
+        raise CommandError(f"Invalid topic arg {argument[:80]!r}, expected topic name and partitions") from None
+
+
+def read_reset_plans(path: str, group_ids: list[str]) -> ResetPlans:
+    """Parse a CSV file of `[group,]topic,partition,offset` lines.
+
+    A line may omit the group if `group_ids`, the values of --group, has exactly one element.
+    """
+    plans: ResetPlans = {}
+    try:
+        with open(path, newline="", encoding="utf-8") as file:
+            for row in filter(None, csv.reader(file, skipinitialspace=True)):
+                if len(row) == 3 and len(group_ids) == 1:
+                    row = [group_ids[0], *row]
+                group_id, topic, partition, offset = row
+                plans.setdefault(group_id, {})[TopicPartition(topic, int(partition))] = int(offset)
+    except (OSError, ValueError) as error:
+        reason = (
+            error.strerror if isinstance(error, OSError) else "expected [group,]topic,partition,offset on each line"
+        )
+        raise CommandError(f"Cannot read {path}: {reason}") from error
+    return plans
+
+
+def show_resets(plans: ResetPlans, options: Namespace) -> None:
+    """Print the new offsets of each group as JSON, CSV or a table."""
+    rows = [(group, partition, offset) for group, offsets in plans.items() for partition, offset in offsets.items()]
+    if options.json:
+        for group, (topic, index), offset in rows:
+            print_json({"group": group, "topic": topic, "partition": index, "newOffset": offset})
+    elif options.export:
+        include_group_column = len(options.group) != 1
+        print_lines(
+            f"{group + ',' if include_group_column else ''}{topic},{index},{offset}"
+            for group, (topic, index), offset in rows
+        )
+        print_lines([""])
+    else:
+        columns = (Column("GROUP", 15), Column("TOPIC", 15), Column("PARTITION", 10), Column("NEW-OFFSET"))
+        print_lines(["", *format_table(columns, ((group, *partition, offset) for group, partition, offset in rows))])
