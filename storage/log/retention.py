@@ -41,6 +41,7 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.tiering import ensure_snapshot, is_locally_deletable
 from odradek.storage.log.truncation import advance_log_start
 from odradek.storage.segment.names import DELETED_SUFFIX, SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX, segment_file_name
+from odradek.storage.segment.retention_limits import get_retention_limits
 from odradek.storage.segment.segment import LogSegment
 
 MAX_SEGMENTS_PER_DECISION = 32
@@ -101,7 +102,7 @@ def find_deletable_segments(
 ) -> RetentionDecision:
     """Select up to MAX_SEGMENTS_PER_DECISION segments to delete, given all segments oldest first.
 
-    Three checks run in order, each continuing where the previous one stopped:
+    A segment is selected by the first of three checks that it fails:
 
     1. Log start offset: the next segment starts at or below it. This is the only check if cleanup.policy does not
        include `delete`.
@@ -114,61 +115,28 @@ def find_deletable_segments(
 
     Source: Kafka's UnifiedLog.deletableSegments.
     """
-    selector = _SegmentSelector(segments, bounds)
-    selector.select_below_log_start()
+    limits = get_retention_limits(config)
+    later_bytes = 0 if limits.retention_bytes is None else sum(segment.size for segment in segments)
+    reasons: list[SegmentDeletionReason] = []
     future_timestamp = None
-    if config.is_delete:
-        if config.retention_bytes >= 0:
-            selector.select_by_size(config.retention_bytes)
-        if config.retention_ms >= 0:
-            future_timestamp = selector.select_by_time(now_ms, config.retention_ms)
-    return RetentionDecision(tuple(selector.reasons), len(selector.reasons) == len(segments), future_timestamp)
-
-
-class _SegmentSelector:
-    """Selects segments oldest first. Each check continues where the previous one stopped."""
-
-    __slots__ = ("_bounds", "_max_segments", "_segments", "reasons")
-
-    def __init__(self, segments: Sequence[RetentionCandidate], bounds: RetentionBounds) -> None:
-        self._segments = segments
-        self._bounds = bounds
-        self._max_segments = min(len(segments), MAX_SEGMENTS_PER_DECISION)
-        self.reasons: list[SegmentDeletionReason] = []
-
-    def select_below_log_start(self) -> None:
-        while self._next_candidate() is not None:
-            next_segments = self._segments[len(self.reasons) + 1 : len(self.reasons) + 2]
-            if not next_segments or next_segments[0].base_offset > self._bounds.log_start_offset:
-                return
-            self.reasons.append(SegmentDeletionReason.LOG_START)
-
-    def select_by_size(self, retention_bytes: int) -> None:
-        excess_bytes = sum(segment.size for segment in self._segments[len(self.reasons) :]) - retention_bytes
-        while (segment := self._next_candidate()) is not None and excess_bytes >= segment.size:
-            excess_bytes -= segment.size
-            self.reasons.append(SegmentDeletionReason.SIZE)
-
-    def select_by_time(self, now_ms: int, retention_ms: int) -> int | None:
-        """Select expired segments. Return the first unexpired segment's timestamp if it is far in the future."""
-        while (segment := self._next_candidate()) is not None:
-            timestamp = segment.retention_timestamp()
-            if now_ms - timestamp <= retention_ms:
-                return timestamp if timestamp - now_ms > FUTURE_TIMESTAMP_TOLERANCE_MS else None
-            self.reasons.append(SegmentDeletionReason.TIME)
-        return None
-
-    def _next_candidate(self) -> RetentionCandidate | None:
-        """Return the oldest unselected segment, or None if it is not eligible."""
-        index = len(self.reasons)
-        if index >= self._max_segments:
-            return None
-        segment = self._segments[index]
-        is_last = index + 1 == len(self._segments)
-        segment_end_offset = self._bounds.log_end_offset if is_last else self._segments[index + 1].base_offset
-        if segment_end_offset > self._bounds.consumable_end_offset or (is_last and not segment.size):
-            return None
-        return segment
+    for index, segment in enumerate(segments[:MAX_SEGMENTS_PER_DECISION]):
+        is_last = index + 1 == len(segments)
+        end_offset = bounds.log_end_offset if is_last else segments[index + 1].base_offset
+        if end_offset > bounds.consumable_end_offset or (is_last and not segment.size):
+            break
+        later_bytes -= segment.size
+        if not is_last and end_offset <= bounds.log_start_offset:
+            reasons.append(SegmentDeletionReason.LOG_START)
+        elif limits.is_excess(later_bytes):
+            reasons.append(SegmentDeletionReason.SIZE)
+        elif limits.retention_ms is None:  # do not load the timestamp
+            break
+        elif limits.is_expired(timestamp := segment.retention_timestamp(), now_ms):
+            reasons.append(SegmentDeletionReason.TIME)
+        else:
+            future_timestamp = timestamp if timestamp - now_ms > FUTURE_TIMESTAMP_TOLERANCE_MS else None
+            break
+    return RetentionDecision(tuple(reasons), len(reasons) == len(segments), future_timestamp)
 
 
 class SegmentDeletion:
@@ -306,7 +274,7 @@ def _decide(state: LogState, segments: Sequence[LogSegment], now_ms: int) -> Ret
         segment = segments[index]
         if reason is not SegmentDeletionReason.TIME or segment.is_trusted:
             continue
-        if now_ms - state.fs.mtime_ms(segment.log.path) <= state.config.retention_ms:
+        if not get_retention_limits(state.config).is_expired(state.fs.mtime_ms(segment.log.path), now_ms):
             if ensure_trusted(state, segments[index : len(decision.reasons)]):
                 return _decide(state, segments, now_ms)
             return RetentionDecision(decision.reasons[:index], False, None)

@@ -29,6 +29,7 @@ from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import iter_segment
 from odradek.storage.segment.log_file import BatchView, LogFile
 from odradek.storage.segment.names import LOG_SUFFIX, segment_file_name
+from odradek.storage.segment.retention_limits import get_retention_limits
 from odradek.storage.types import TopicPartition
 
 MAX_REMOTE_SEGMENTS_PER_DECISION: Final = 10_000
@@ -71,19 +72,17 @@ def find_remote_retention_start(state: LogState, now_ms: int) -> int:
     config, remote, log_start_offset = state.config, state.remote, state.offsets.log_start_offset
     if not remote or not config.is_delete:
         return log_start_offset
-    excess_bytes = 0
-    if config.retention_bytes >= 0:
-        local_only_bytes = sum(segment.size for segment in state.segments if segment.base_offset >= remote.end_offset)
-        excess_bytes = remote.size_bytes + local_only_bytes - config.retention_bytes
+    limits, later_bytes = get_retention_limits(config), remote.size_bytes
+    if limits.retention_bytes is not None:
+        later_bytes += sum(segment.size for segment in state.segments if segment.base_offset >= remote.end_offset)
     consumable_end_offset = state.consumable_end_offset
     for segment in islice(remote, MAX_REMOTE_SEGMENTS_PER_DECISION):
+        later_bytes -= segment.size
         if segment.end_offset > log_start_offset:
-            is_expired = 0 <= config.retention_ms < now_ms - segment.max_timestamp
-            is_excess = excess_bytes > 0 and excess_bytes >= segment.size
-            if segment.end_offset > consumable_end_offset or not (is_expired or is_excess):
+            is_breached = limits.is_expired(segment.max_timestamp, now_ms) or limits.is_excess(later_bytes)
+            if segment.end_offset > consumable_end_offset or not is_breached:
                 break
             log_start_offset = segment.end_offset
-        excess_bytes -= segment.size
     return log_start_offset
 
 

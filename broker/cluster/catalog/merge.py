@@ -33,6 +33,7 @@ from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.layout import data_range
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
+from odradek.storage.segment.retention_limits import get_retention_limits
 
 logger: Final = logging.getLogger(__name__)
 
@@ -66,8 +67,8 @@ class Merge(NamedTuple):
 
 def max_merge_span_ms(config: LogConfig) -> int:
     """Return the largest difference between the timestamps of the segments that one merge may combine."""
-    if config.is_delete and config.retention_ms >= 0:
-        return min(config.segment_ms, config.retention_ms // RETENTION_FRACTION)
+    if (retention_ms := get_retention_limits(config).retention_ms) is not None:
+        return min(config.segment_ms, retention_ms // RETENTION_FRACTION)
     return config.segment_ms
 
 
@@ -83,8 +84,8 @@ def plan_merges(
         damaged_ids: The segments that cannot be read.
     """
     target_bytes = min(packs.LARGE_SEGMENT_BYTES, config.segment_bytes)
-    if config.is_delete and config.retention_bytes >= 0:
-        target_bytes = min(target_bytes, config.retention_bytes // RETENTION_FRACTION)
+    if (retention_bytes := get_retention_limits(config).retention_bytes) is not None:
+        target_bytes = min(target_bytes, retention_bytes // RETENTION_FRACTION)
     merges = []
     for run in _find_runs(segments, target_bytes, max_merge_span_ms(config), damaged_ids):
         if any(segment.segment_id in overdue_ids for segment in run):

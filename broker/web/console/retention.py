@@ -1,11 +1,11 @@
 """Predicts when a record will be deleted. Pure functions over a description of a partition's segments.
 
-The rules are those of `storage.log.retention`, `storage.log.tiering` and `broker.cluster.catalog.retention`:
+`RetentionLimits` decides when a segment breaches retention.ms or retention.bytes. This module adds what happens
+until then:
 
-- Whole segments are deleted, oldest first, by a periodic check.
-- A segment expires retention.ms after its largest timestamp. The active segment is no exception: it is rolled first.
+- Whole segments are deleted, oldest first, by a periodic check. The active segment is rolled if it must be deleted.
 - The active segment accepts timestamps up to segment.ms after that of its first batch, which is the worst case.
-- A segment is also deleted once the later ones total retention.bytes, unless it has scheduled records that are not due.
+- A segment with scheduled records is kept until they are due.
 
 A prediction assumes that the settings do not change and that no client sends DeleteRecords.
 """
@@ -16,6 +16,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Literal, NamedTuple
+
+from odradek.storage.segment.retention_limits import RetentionLimits
 
 
 class SegmentRow(NamedTuple):
@@ -46,6 +48,11 @@ class RetentionPolicy(NamedTuple):
     delete_retention_ms: int = 0
     merge_span_ms: int = 0
     """In a cluster, the range of timestamps whose remote segments may be merged into one."""
+
+    @property
+    def limits(self) -> RetentionLimits:
+        """The rules that the log applies."""
+        return RetentionLimits(self.retention_ms, self.retention_bytes)
 
 
 class Forecast(NamedTuple):
@@ -99,24 +106,22 @@ def predict_deletions(
         bytes_per_ms: The rate at which producers are expected to write.
     """
     sizes_so_far = list(accumulate(segment.size_bytes for segment in segments))
-    forecasts = []
+    limits, forecasts = policy.limits, []
     newest: SegmentRow | None = None  # has the largest timestamp so far
     newest_ms = unread_count = 0
     for index in range(indexes.stop):
         segment = segments[index]
-        missing_bytes = None
-        if policy.retention_bytes is not None:
-            missing_bytes = max(policy.retention_bytes - (sizes_so_far[-1] - sizes_so_far[index]), 0)
+        later_bytes = sizes_so_far[-1] - sizes_so_far[index]
         is_pending = segment.end_offset > consumable_end_offset
         if segment.largest_timestamp_ms is None:
             unread_count += segment.size_bytes > 0
         elif segment.largest_timestamp_ms >= newest_ms:
             newest, newest_ms = segment, segment.largest_timestamp_ms
         if index >= indexes.start:
-            blocker = None if newest is segment else newest
+            blocker, missing_bytes = None if newest is segment else newest, limits.bytes_until_excess(later_bytes)
             facts = Forecast(segment, None, None, None, None, blocker, missing_bytes, is_pending, unread_count)
             forecasts.append(_add_times(facts, newest_ms, policy, now_ms, bytes_per_ms))
-        if missing_bytes == 0 and not is_pending:  # the next check deletes it, so it blocks nothing
+        if limits.is_excess(later_bytes) and not is_pending:  # the next check deletes it, so it blocks nothing
             newest, newest_ms, unread_count = None, 0, 0
     return forecasts
 
@@ -135,11 +140,12 @@ def _add_times(facts: Forecast, newest_ms: int, policy: RetentionPolicy, now_ms:
     earliest: list[int] = []
     expected: dict[Literal["time", "size"], int] = {}
     latest: list[int] = []
-    if policy.retention_ms is not None:
-        earliest.append(newest_ms + policy.retention_ms)
-        expected["time"] = expected_newest_ms + policy.retention_ms
+    limits = policy.limits
+    if limits.retention_ms is not None:
+        earliest.append(limits.expiry_ms(newest_ms))
+        expected["time"] = limits.expiry_ms(expected_newest_ms)
         if policy.min_compaction_lag_ms is None:  # compaction can merge the segment with newer ones again and again
-            latest.append(latest_newest_ms + policy.merge_span_ms + policy.retention_ms)
+            latest.append(limits.expiry_ms(latest_newest_ms + policy.merge_span_ms))
     if facts.bytes_until_deletion is not None:
         due_ms = newest_ms if facts.is_pending else now_ms
         earliest.append(due_ms)

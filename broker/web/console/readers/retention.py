@@ -30,6 +30,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import with_local_retention
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.names import LOG_SUFFIX
+from odradek.storage.segment.retention_limits import get_retention_limits
 from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 from odradek.storage.segment.snapshots import open_time_index
 
@@ -213,7 +214,7 @@ def _cut(row: SegmentRow, offset: int) -> SegmentRow:
 
 def _build_policy(components: MonitoredComponents, config: LogConfig) -> RetentionPolicy:
     get = components.get_static_config
-    retention_ms = config.retention_ms if config.is_delete and config.retention_ms >= 0 else None
+    limits = get_retention_limits(config)
     check_delay_ms, merge_span_ms = get("log.retention.check.interval.ms"), 0
     if config.is_cache:
         from odradek.broker.cluster.catalog.merge import max_merge_span_ms
@@ -224,8 +225,8 @@ def _build_policy(components: MonitoredComponents, config: LogConfig) -> Retenti
     elif config.remote_storage_enable:  # one run uploads the rolled segment, and the next deletes it
         check_delay_ms += 2 * get("remote.log.manager.task.interval.ms")
     return RetentionPolicy(
-        retention_ms=retention_ms,
-        retention_bytes=config.retention_bytes if config.is_delete and config.retention_bytes >= 0 else None,
+        retention_ms=limits.retention_ms,
+        retention_bytes=limits.retention_bytes,
         segment_ms=config.max_segment_ms,
         segment_bytes=config.segment_bytes,
         check_delay_ms=check_delay_ms,
