@@ -5,6 +5,7 @@ from __future__ import annotations
 from confluent_kafka import Producer
 
 from tests.support import cli
+from tests.support.broker import BrokerProcess
 from tests.support.raw_client import eventually
 
 PARTITIONS = 6
@@ -31,3 +32,12 @@ def test_offsets_lag_and_deletion(bootstrap: str, unique: str) -> None:
     assert read_lags() == []
     run("--delete")
     assert unique not in cli.run("share-groups", "--list", bootstrap=bootstrap).split()
+
+
+def test_reset_of_an_active_group_fails_even_as_a_dry_run(shared_broker: BrokerProcess, unique: str) -> None:
+    with shared_broker.connect() as client:
+        client.create_topic(unique)
+        member = {"group_id": unique, "member_id": "member", "member_epoch": 0, "subscribed_topic_names": [unique]}
+        eventually(lambda: not client.request("share_group_heartbeat", 1, **member).error_code)
+    arguments = ("--reset-offsets", "--group", unique, "--topic", unique, "--to-latest", "--dry-run")
+    assert "not empty" in cli.run_expecting_error("share-groups", *arguments, bootstrap=shared_broker.bootstrap)

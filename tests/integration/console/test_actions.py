@@ -127,6 +127,21 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
         assert preview(1, topic=topic, partitions="1") == ["3"]
 
 
+def test_reset_to_a_time_can_select_a_scheduled_record(deployment: Deployment, user_page: Page) -> None:
+    page, name = user_page, "actions-scheduled"
+    deployment.allow(name, acl.TOPIC_READ, acl.GROUP_READ)
+    due_ms = int(datetime.now(UTC).timestamp() * 1000) + 600_000
+    with deployment.connect() as client:
+        client.create_topic(name, 1, **{"delivery.mode": "scheduled"})
+        for timestamp in (due_ms, due_ms + 1000):
+            client.append(name, batches.build([batches.Record(timestamp=timestamp)]))
+        with active_member(client, "consumer_group_heartbeat", name, name):
+            page.goto(f"/groups/{name}/reset-offsets?topic={name}&strategy=time&value={due_ms + 1000}")
+    expect(page.locator("#preview tbody strong")).to_have_text("1")
+    submit(page, "Apply")
+    expect(page).to_have_url(f"{deployment.url}/groups/{name}")
+
+
 def test_denied_actions_are_explained_and_rejected(deployment: Deployment, user_page: Page) -> None:
     page, topic = user_page, "actions-denied"
     deployment.allow(topic, acl.TOPIC_DESCRIBE, acl.TOPIC_DESCRIBE_CONFIGS)
