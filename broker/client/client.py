@@ -169,6 +169,19 @@ class ClusterClient:
                 return response
             backoff.sleep()
 
+    def request_results(self, message: Any, field: str, *, broker: int | None = None) -> list[Any]:
+        """Like `request_with_retries`, for a response whose `field` has a result with an error code for each item.
+
+        Returns:
+            The results of the last response, which may still contain errors.
+        """
+        response = self.request_with_retries(
+            message,
+            broker=broker,
+            get_error_codes=lambda response: [each.error_code for each in getattr(response, field)],
+        )
+        return list(getattr(response, field))
+
     def connection(self, broker: int | None = None) -> BrokerConnection:
         """Return the connection to a broker, opening it on first use.
 

@@ -41,6 +41,7 @@ MAX_CORRELATION_ID = (1 << 31) - 1
 CLIENT_SOFTWARE_NAME = "odradek"
 SESSION_USE_FRACTION = 0.85
 """The fraction of a SASL session's lifetime after which the session must be renewed or abandoned (KIP-368)."""
+_VERSIONS_BY_KEY = {int(api_key): versions for api_key, versions in VERSIONS.items()}
 
 
 class InFlightRequest(NamedTuple):
@@ -69,6 +70,15 @@ def decode_response(api_key: ApiKey, version: int, frame: bytes | bytearray) -> 
     elif version >= VERSIONS[api_key].flexible_since:
         position = read_tags(frame, position, len(frame))[1]
     return decode(RESPONSES[api_key], version, frame, position)
+
+
+def find_latest_version(api_key: int, min_version: int, max_version: int) -> int | None:
+    """Return the latest version in a range that this client supports, or None. The API key may be unknown."""
+    supported = _VERSIONS_BY_KEY.get(api_key)
+    if supported is None:
+        return None
+    version = min(supported.max_version, max_version)
+    return version if version >= max(supported.min_version, min_version) else None
 
 
 class ConnectionState:
@@ -125,12 +135,11 @@ class ConnectionState:
             api_key: The API. Without negotiation, the broker is assumed to support the same versions as this client.
             max_version: Highest version to use. None means no limit.
         """
-        lowest, highest = VERSIONS[api_key].min_version, VERSIONS[api_key].max_version
-        if self.api_versions is not None:
-            broker_min, broker_max = self.api_versions.get(api_key, (0, -1))
-            lowest, highest = max(lowest, broker_min), min(highest, broker_max)
-        version = highest if max_version is None else min(highest, max_version)
-        if version < lowest:
+        lowest, highest = (
+            (0, VERSIONS[api_key].max_version) if self.api_versions is None else self.api_versions.get(api_key, (0, -1))
+        )
+        version = find_latest_version(api_key, lowest, highest if max_version is None else min(highest, max_version))
+        if version is None:
             raise UnsupportedApiError(f"{self._name} supports no compatible version of {api_key.name}")
         return version
 

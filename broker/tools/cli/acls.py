@@ -286,11 +286,7 @@ def _add(client: ClusterClient, requested: AclsByResource, options: Namespace) -
             )
             for entry in sorted(added[resource])
         ]
-        response = client.request_with_retries(
-            CreateAclsRequest(creations=creations),
-            get_error_codes=lambda response: [result.error_code for result in response.results],
-        )
-        _raise_for_results(response.results)
+        _raise_for_results(client.request_results(CreateAclsRequest(creations=creations), "results"))
     return added
 
 
@@ -312,12 +308,9 @@ def _remove(client: ClusterClient, requested: AclsByResource, options: Namespace
             )
             for entry in sorted(entries) or [ANY_ENTRY]
         ]
-        response = client.request_with_retries(
-            DeleteAclsRequest(filters=filters),
-            get_error_codes=lambda response: [result.error_code for result in response.filter_results],
-        )
-        matches = [acl for result in response.filter_results for acl in result.matching_acls]
-        _raise_for_results([*response.filter_results, *matches])
+        results = client.request_results(DeleteAclsRequest(filters=filters), "filter_results")
+        matches = [acl for result in results for acl in result.matching_acls]
+        _raise_for_results([*results, *matches])
         for acl in matches:
             _collect(removed, acl, acl)
     return removed

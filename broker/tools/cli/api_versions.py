@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from odradek.broker.client.cluster import BrokerNode
+from odradek.broker.client.connection_state import find_latest_version
 from odradek.broker.client.errors import BrokerConnectionError
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, VERSIONS, ApiKey
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
 
 ApiVersionRanges = dict[int, tuple[int, int]]
 
@@ -68,23 +69,11 @@ def _format_version_range(key: int, api_versions: ApiVersionRanges) -> str:
         return "UNSUPPORTED"
     min_version, max_version = api_versions[key]
     versions = f"{min_version}" if min_version == max_version else f"{min_version} to {max_version}"
-    usable_version = _latest_usable_version(key, min_version, max_version)
+    usable_version = find_latest_version(key, min_version, max_version)
     return (
         f"{versions} [usable: {usable_version}]"
         if usable_version is not None
         else f"{versions} [unusable: node too new]"
-    )
-
-
-def _latest_usable_version(key: int, min_version: int, max_version: int) -> int | None:
-    """Return the latest version that both broker and client support, or None."""
-    client_versions = {int(api): versions for api, versions in VERSIONS.items()}.get(key)
-    return (
-        min(client_versions.max_version, max_version)
-        if client_versions is not None
-        and min_version <= client_versions.max_version
-        and client_versions.min_version <= max_version
-        else None
     )
 
 
@@ -99,7 +88,7 @@ def _as_json(broker: BrokerNode, api_versions: ApiVersionRanges) -> dict[str, An
                 "name": _api_name(key),
                 "minVersion": min_version,
                 "maxVersion": max_version,
-                "usable": _latest_usable_version(key, min_version, max_version),
+                "usable": find_latest_version(key, min_version, max_version),
             }
             for key, (min_version, max_version) in sorted(api_versions.items())
         ],

@@ -68,12 +68,7 @@ def alter_credentials(
         ],
         upsertions=[_build_upsertion(user, name, text) for name, text in configs_to_set.items()],
     )
-    response = client.request_with_retries(
-        request,
-        broker=client.find_controller(),
-        get_error_codes=lambda response: [result.error_code for result in response.results],
-    )
-    for result in response.results:
+    for result in client.request_results(request, "results", broker=client.find_controller()):
         raise_for_error(result.error_code, result.error_message)
 
 
@@ -158,12 +153,8 @@ def alter(
         ops=[OpData(key=key, value=_parse_quota_value(key, value)) for key, value in configs_to_set.items()]
         + [OpData(key=key, remove=True) for key in keys_to_delete],
     )
-    response = client.request_with_retries(
-        AlterClientQuotasRequest(entries=[entry]),
-        broker=client.find_controller(),
-        get_error_codes=lambda response: [result.error_code for result in response.entries],
-    )
-    for result in response.entries:
+    request = AlterClientQuotasRequest(entries=[entry])
+    for result in client.request_results(request, "entries", broker=client.find_controller()):
         raise_for_error(result.error_code, result.error_message)
 
 

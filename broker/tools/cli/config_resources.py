@@ -19,9 +19,6 @@ from odradek.broker.tools.cli.config_entities import (
 )
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
-from odradek.protocol.messages.describe_configs import (
-    DescribeConfigsResult,
-)
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 
@@ -93,13 +90,10 @@ def alter(
         if unknown_loggers:
             raise CommandError(f"Invalid broker logger(s): {','.join(unknown_loggers)}")
     changes = [*configs_to_set.items(), *((name, None) for name in keys_to_delete)]
-    broker = _target_broker(entity)
-    response = client.request_with_retries(
-        build_alter_configs(RESOURCE_KINDS[entity.type].resource_type, entity.name, changes),
-        broker=client.find_controller() if broker is None else broker,
-        get_error_codes=lambda response: [single_result(response.responses).error_code],
-    )
-    [result] = response.responses
+    request = build_alter_configs(RESOURCE_KINDS[entity.type].resource_type, entity.name, changes)
+    if (broker := _target_broker(entity)) is None:
+        broker = client.find_controller()
+    result = single_result(client.request_results(request, "responses", broker=broker))
     raise_for_error(result.error_code, result.error_message)
 
 
@@ -114,12 +108,8 @@ def _target_broker(entity: ConfigEntity) -> int | None:
 def _describe_configs(client: ClusterClient, entity: ConfigEntity, include_all: bool) -> list[Any]:
     """Return an entity's configs sorted by key: only overrides, unless `include_all` is set."""
     kind = RESOURCE_KINDS[entity.type]
-    response = client.request_with_retries(
-        build_describe_configs(kind.resource_type, [entity.name or ""], include_synonyms=True),
-        broker=_target_broker(entity),
-        get_error_codes=lambda response: [single_result(response.results).error_code],
-    )
-    result: DescribeConfigsResult = single_result(response.results)
+    request = build_describe_configs(kind.resource_type, [entity.name or ""], include_synonyms=True)
+    result = single_result(client.request_results(request, "results", broker=_target_broker(entity)))
     raise_for_error(result.error_code, result.error_message)
     source = (
         DYNAMIC_DEFAULT_BROKER_SOURCE

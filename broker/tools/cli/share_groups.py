@@ -103,15 +103,9 @@ def _list(client: ClusterClient, options: Namespace) -> int:
 
 
 def _describe(client: ClusterClient, options: Namespace) -> int:
-    show = (
-        _show_members
-        if options.members
-        else _show_state
-        if options.state is not None
-        else partial(_show_offsets, client)
-    )
+    show = _show_members if options.members else _show_state if options.state is not None else _show_offsets
     group_ids = select_group_ids(client, options, (SHARE_PROTOCOL_TYPE,))
-    return describe_groups(group_ids, partial(describe_share_group, client), partial(show, options), "share")
+    return describe_groups(group_ids, partial(describe_share_group, client), partial(show, client, options), "share")
 
 
 def _show_offsets(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
@@ -131,7 +125,7 @@ def _show_offsets(client: ClusterClient, options: Namespace, group: ConsumerGrou
         _print_table(columns, ((group_id, *tp, *info[0 if options.verbose else 1 :]) for tp, info in offsets))
 
 
-def _show_members(options: Namespace, group: ConsumerGroupDescription) -> None:
+def _show_members(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
     if options.json:
         members = [
             {"consumerId": m.member_id, "host": m.host, "clientId": m.client_id, "epoch": m.epoch}
@@ -151,7 +145,7 @@ def _show_members(options: Namespace, group: ConsumerGroupDescription) -> None:
         )
 
 
-def _show_state(options: Namespace, group: ConsumerGroupDescription) -> None:
+def _show_state(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
     node, epochs = group.coordinator, [group.epoch, group.assignment_epoch]
     if options.json:
         print_json(

@@ -56,7 +56,7 @@ def create(client: ClusterClient, options: Namespace) -> None:
         assignment=_parse_replica_assignment(options.replica_assignment),
         configs=map(_parse_config, options.config),
     )
-    [result] = _request_from_controller(client, request, "topics")
+    [result] = client.request_results(request, "topics", broker=client.find_controller())
     already_exists = result.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
     if not (already_exists and options.if_not_exists):
         raise_for_error(result.error_code, result.error_message)
@@ -87,7 +87,7 @@ def alter(client: ClusterClient, options: Namespace) -> None:
             for name in names
         ]
         request = CreatePartitionsRequest(topics=topics, timeout_ms=TIMEOUT_MS)
-        for result in _request_from_controller(client, request, "results"):
+        for result in client.request_results(request, "results", broker=client.find_controller()):
             raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"topics": names, "partitions": options.partitions})
@@ -100,20 +100,10 @@ def delete(client: ClusterClient, options: Namespace) -> None:
         request = DeleteTopicsRequest(
             topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
         )
-        for result in _request_from_controller(client, request, "responses"):
+        for result in client.request_results(request, "responses", broker=client.find_controller()):
             raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"deleted": names})
-
-
-def _request_from_controller(client: ClusterClient, request: Any, field: str) -> Any:
-    """Send a request to the controller, and return the response field that has the result of each topic."""
-    response = client.request_with_retries(
-        request,
-        broker=client.find_controller(),
-        get_error_codes=lambda response: [result.error_code for result in getattr(response, field)],
-    )
-    return getattr(response, field)
 
 
 def _parse_config(text: str) -> tuple[str, str]:
