@@ -39,6 +39,8 @@ FIXTURE_MARKERS = {
 
 settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))
 settings.load_profile("odradek")
+# kio imports Hypothesis, which would spend 2 s on its Unicode tables in each new working directory of a subprocess.
+os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(ROOT / ".hypothesis"))
 BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
 
 

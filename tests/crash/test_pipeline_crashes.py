@@ -12,6 +12,7 @@ from tests.support.gated_io import GatedExecutors
 from tests.support.partition_host import PartitionHost
 from tests.support.produce_pipeline import ProduceServer, produce, read_values
 from tests.support.sim.crash_fs import CrashFS
+from tests.support.sweeps import sized
 
 VALUES = [b"%03d" % number * 100 for number in range(30)]
 
@@ -42,7 +43,7 @@ async def test_power_failure_with_five_requests_in_flight(
         rng.shuffle(server.executors.waiting)
         server.executors.release()
         await peer.exchange()
-        for _ in range(4):
+        for _ in range(sized(1, full=4)):
             fs.write_crash_image(str(image), rng.getrandbits(32))
             recovered = recover_values(image)
             assert recovered == VALUES[: len(recovered)]

@@ -25,6 +25,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import sampled
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=8 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=600)
@@ -185,7 +186,7 @@ def test_interrupted_recovery_converges(name, tmp_path):
     assert expected[3], "the log must contain aborted transactions"
     log.close_without_flush()
     assert counting.calls > 0
-    for crash_at in range(counting.calls):
+    for crash_at in sampled(range(counting.calls), one_in=3):
         rng = random.Random(crash_at)
         first = crash(case, origin, tmp_path / "first", crash_at, seed=rng.randrange(1000))
         for second in range(SECOND_CRASHES):

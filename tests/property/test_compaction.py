@@ -30,6 +30,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, clean
 from tests.support.sim.logs import NOW, TP, append_marker, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import sized
 
 DELETE_RETENTION_MS = 1000
 PRODUCERS = (1, 2)
@@ -287,7 +288,7 @@ class Driver:
         log.close()
 
 
-@settings(max_examples=100)
+@settings(max_examples=sized(25, full=100))
 @given(st.integers(0, (1 << 32) - 1))
 def test_compaction_preserves_latest_value_per_key(seed):
     rand = random.Random(seed)

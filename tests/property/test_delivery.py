@@ -30,6 +30,7 @@ from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import TP, batch
 from tests.support.sim.rng import SeededRng
+from tests.support.sweeps import sized
 
 UNCERTAINTIES = (1, 250, 5000)
 MAX_DELAY_MS = 20_000
@@ -334,5 +335,8 @@ class DeliveryStateMachine(RuleBasedStateMachine):
 
 TestDeliveries = DeliveryStateMachine.TestCase
 TestDeliveries.settings = settings(
-    max_examples=100, stateful_step_count=60, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=sized(25, full=100),
+    stateful_step_count=60,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )

@@ -34,6 +34,7 @@ from odradek.protocol.messages.fetch import (
     ReplicaState,
 )
 from odradek.storage.segment.region import MemoryRegion
+from tests.support.sweeps import sized
 
 versions = st.integers(4, 18)
 names = st.text(max_size=200)
@@ -108,14 +109,14 @@ def specialised_fields(data: bytes, position: int, version: int) -> tuple[Any, .
 
 
 @given(versions, requests)
-@settings(max_examples=150)
+@settings(max_examples=sized(50, full=150))
 def test_request_decoding_matches_codec(version: int, request: FetchRequest) -> None:
     data = b"head" + encode_bytes(request, version)
     assert specialised_fields(data, 4, version) == request_fields(decode(FetchRequest, version, data, 4), version)
 
 
 @given(versions, requests, st.data())
-@settings(max_examples=200)
+@settings(max_examples=sized(50, full=200))
 def test_corrupt_request_matches_codec(version: int, request: FetchRequest, data: Any) -> None:
     corrupt = bytearray(encode_bytes(request, version))
     change = data.draw(st.sampled_from(["byte", "cut", "append"]))
@@ -184,7 +185,7 @@ def to_result(topic: str | bytes, data: PartitionData) -> PartitionResult:
 
 
 @given(versions, st.integers(-(2**31), 2**31 - 1), responses)
-@settings(max_examples=150)
+@settings(max_examples=sized(50, full=150))
 def test_response_encoding_matches_codec(version: int, correlation_id: int, message: FetchResponse) -> None:
     results = [
         to_result(topic.topic_id if version >= 13 else topic.topic, data)

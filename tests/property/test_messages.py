@@ -14,6 +14,7 @@ from odradek.protocol.codec.interpreter import decode_interpreted, encode_interp
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.messages import REQUESTS, RESPONSES
+from tests.support.sweeps import sized
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
 
@@ -51,7 +52,7 @@ def _outcome(parse: Callable[..., Any], message_type: type, version: int, data: 
 def test_codecs_encode_identically_and_round_trip(message_type: Any, messages: Strategy) -> None:
     def check(version: int) -> None:
         @given(messages(message_type, version))
-        @settings(max_examples=6)
+        @settings(max_examples=sized(3, full=6))
         def check_version(message: Any) -> None:
             data = encode_bytes(message, version)
             assert data == encode_interpreted(message, version)
@@ -81,7 +82,7 @@ def test_truncated_message_is_malformed(message_type: Any, messages: Strategy) -
 @pytest.mark.slow
 def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) -> None:
     @given(st.data())
-    @settings(max_examples=8)
+    @settings(max_examples=sized(4, full=8))
     def check(data: st.DataObject) -> None:
         version = data.draw(st.sampled_from(_versions(message_type)))
         corrupt = bytearray(encode_bytes(data.draw(messages(message_type, version)), version) or b"\0")
@@ -97,7 +98,7 @@ def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) ->
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
 def test_arbitrary_bytes_raise_only_protocol_error(message_type: Any) -> None:
     @given(st.sampled_from(_versions(message_type)), st.binary(max_size=64))
-    @settings(max_examples=8)
+    @settings(max_examples=sized(4, full=8))
     def check(version: int, data: bytes) -> None:
         assert _outcome(decode, message_type, version, data) == _outcome(
             decode_interpreted, message_type, version, data

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import REQUESTS, RESPONSES
+from tests.support.sweeps import sized
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
 Atoms = dict[str, st.SearchStrategy[Any]]
@@ -56,7 +57,7 @@ def test_kio_reads_and_rewrites_our_bytes(
     read, write = serial.entity_reader(entity_type), serial.entity_writer(entity_type)
 
     @given(messages(message_type, version, atoms | KIO_DOMAIN | WITHOUT_OWN_TAGS))
-    @settings(max_examples=5)
+    @settings(max_examples=sized(3, full=5))
     def check(message: Any) -> None:
         data = encode_bytes(message, version)
         entity, size = read(data, 0)
@@ -94,7 +95,7 @@ def test_kafka_python_reads_and_rewrites_our_bytes(
     domain = {"error_code": st.just(0)} if message_type is RESPONSES[ApiKey.API_VERSIONS] else {}
 
     @given(messages(message_type, version, atoms | domain | WITHOUT_OWN_TAGS))
-    @settings(max_examples=5)
+    @settings(max_examples=sized(3, full=5))
     def check(message: Any) -> None:
         entity = theirs.decode(encode_bytes(message, version), version=version)
         entity._header = None  # encode() reads this attribute, but decode() does not set it

@@ -15,6 +15,7 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.record import find_by_timestamp, iter_records, iter_uncompressed_records
 from odradek.protocol.records.scan import max_record_body_size, scan_records
 from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
+from tests.support.sweeps import sized
 
 TIME = 1700000000000
 
@@ -51,7 +52,7 @@ def expected(records, base_offset=0) -> list:
     ]
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=sized(15, full=40), deadline=None)
 @pytest.mark.parametrize("codec", CompressionType)
 @given(records=row_lists)
 def test_clients_read_what_we_build(codec, records):
@@ -64,7 +65,7 @@ def test_clients_read_what_we_build(codec, records):
     assert parsed(batch) == expected(records, 40)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=sized(15, full=40), deadline=None)
 @pytest.mark.parametrize("codec", CompressionType)
 @pytest.mark.parametrize("builder_class", [PythonBuilder, AioBuilder])
 @given(records=row_lists)
@@ -91,7 +92,7 @@ def scan_batch(batch):
     return scan_records(memoryview(batch)[HEADER_SIZE:], header.record_count)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(40, full=100), deadline=None)
 @given(records=repeating_rows() | row_lists)
 def test_scan_matches_full_decoding(records):
     batch = build_batch(records)
@@ -107,7 +108,7 @@ def test_scan_matches_full_decoding(records):
     assert largest + len(encode_varint(largest)) == max(bodies)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(40, full=100), deadline=None)
 @given(
     records=repeating_rows() | row_lists,
     pick=st.integers(0, 50),
@@ -135,7 +136,7 @@ def test_scan_handles_every_offset_delta_width(count, value_size):
     assert scan_batch(batch) == (0, (count - 1) // 9, 0)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(40, full=100), deadline=None)
 @given(
     records=repeating_rows(),
     position=st.integers(0, 10_000),
@@ -152,7 +153,7 @@ def test_scan_and_decoding_agree_on_corrupt_records(records, position, byte, cut
     assert scan_outcome(section, header) == decode_outcome(section, header)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(40, full=100), deadline=None)
 @given(section=st.binary(max_size=200), count=st.integers(1, 12))
 @example(section=bytes([12, 0, 0, 0, 1, 1, 0]), count=1)
 def test_scan_and_decoding_agree_on_arbitrary_bytes(section, count):
@@ -179,7 +180,7 @@ def decode_outcome(section, header):
     return min(deltas), max(deltas), keyless[0] if keyless else -1
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=sized(40, full=100), deadline=None)
 @given(value=st.integers(-(2**63), 2**63 - 1))
 @example(value=2**31 - 1)
 @example(value=-(2**31))

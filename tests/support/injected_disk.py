@@ -13,9 +13,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from tests.support.broker import BrokerProcess
+if TYPE_CHECKING:  # the broker runs this module, and should not import the test libraries
+    from tests.support.broker import BrokerProcess
 
 ALLOCATING_CALLS = ("pwrite", "pwritev", "write", "mkdir")
 OTHER_CALLS = (

@@ -22,6 +22,7 @@ from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.storage.limits import ResourceLimit
 from tests.support.loop_clock import advance_loop_time
 from tests.support.socket_peer import SocketPeer, create_resources
+from tests.support.sweeps import sized
 
 PIPELINED_API, OTHER_API = 0, 1
 SUSPENDS, IS_DELAYED, IS_SILENT, MUTES = 1, 2, 4, 8
@@ -96,7 +97,7 @@ def random_requests(rng: random.Random, client: int) -> list[bytes]:
     return requests
 
 
-@pytest.mark.parametrize("round_number", range(40))
+@pytest.mark.parametrize("round_number", range(sized(12, full=40)))
 async def test_random_schedule(rng: random.Random, round_number: int, caplog: pytest.LogCaptureFixture) -> None:
     dispatcher = ModelDispatcher(rng)
     request_limit, response_limit = ResourceLimit("", (-1, -1, 1, 1 << 20)[round_number % 4]), ResourceLimit()
