@@ -6,6 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME_STAMP := $(VENV)/.runtime-installed
 PROJECT_STAMP := $(VENV)/.project-installed
+BUILD_TOOLS_STAMP := $(VENV)/.build-tools-installed
 COMPILE_STAMP := $(VENV)/.compiled
 DEV_STAMP := $(VENV)/.dev-installed
 BENCH_STAMP := $(VENV)/.bench-installed
@@ -48,7 +49,7 @@ help:
 	@echo "make run-cluster       start PostgreSQL and three brokers, with their data in ./data-cluster"
 	@echo "make setup             create $(VENV) with the odradek command and compile the performance-critical modules"
 	@echo "make dev               install the development tools"
-	@echo "make compile           recompile the performance-critical modules if a source file has changed"
+	@echo "make compile           recompile the performance-critical modules that an edit has affected"
 	@echo "make fmt               format the code and apply automatic fixes"
 	@echo "make lint              check formatting, lint rules, types and import contracts"
 	@echo "make test              run the tests that need only Python (about 5 minutes)"
@@ -112,10 +113,14 @@ $(FUZZ_STAMP): requirements-fuzz.lock | dev
 	@$(PIP) install --quiet --no-deps -r requirements-fuzz.lock
 	@touch $@
 
-# Compiled modules depend on the types of everything they import. Without a C compiler the broker runs as pure Python.
-$(COMPILE_STAMP): $(PROJECT_STAMP) setup.py $(shell find $(PACKAGES) -name '*.py')
-	@echo "compiling the performance-critical modules (a minute or two; skip with PURE=1)"
+# New tools or a new build script can generate different code from the same sources.
+$(BUILD_TOOLS_STAMP): $(RUNTIME_STAMP) setup.py src/odradek/_compiled.py | $(PROJECT_STAMP)
 	@$(PIP) install --quiet --no-deps -r requirements-build.lock
+	@rm -f src/odradek/_native/stamp
+	@touch $@
+
+# setup.py decides what an edit affects, if anything. Without a C compiler the broker runs as pure Python.
+$(COMPILE_STAMP): $(PROJECT_STAMP) $(BUILD_TOOLS_STAMP) $(shell find $(PACKAGES) -name '*.py')
 	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
 	@touch $@
 

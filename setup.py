@@ -1,12 +1,14 @@
 """Compile the performance-critical modules with mypyc. The rest of the build is declared in pyproject.toml.
 
 Without a working C compiler, or with ODRADEK_PURE=1, the result is a pure Python wheel. Editable installs are never
-compiled; `make compile` builds the extensions for a checkout.
+compiled; `make compile` builds the extensions for a checkout. See docs/design/adr/0012-mypyc-compilation.md.
 """
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import hashlib
 import os
 import re
 import runpy
@@ -16,7 +18,9 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import resolve_name
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,11 +28,23 @@ from setuptools import Extension, setup
 from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
-loader = SimpleNamespace(**runpy.run_path("src/odradek/_compiled.py"))
+loader = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "src/odradek/_compiled.py")))
+MAIN_UNIT = "__native_odradek.c"
+"""The generated file that defines the global variables and creates the literals."""
 PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
 PER_RECORD_UNIT = "per_record.c"
 """The generated files with per-record loops are merged and fully optimised, so that the varint readers are inlined."""
-VARINT_READER = re.compile(rb"^(?=\w+ CPyDef_varint_+read_\w+\(.*\{$)", re.MULTILINE)
+VARINT_READER = re.compile(r"^(?=\w+ CPyDef_varint_+read_\w+\(.*\{$)", re.MULTILINE)
+GENERATED_INCLUDE = re.compile(r'#include "__native\w*\.h"\n')
+DECLARATION = re.compile(
+    r"^extern [^(\[;\n]*?(?P<symbol>\w+)[(\[;].*\n"
+    r"|^(?:#ifndef MYPYC_DECLARED.*\n.*\n)?typedef struct.*\n(?: .*\n)*} (?P<type>\w+);\n(?:#endif\n(?=\n))?",
+    re.MULTILINE,
+)
+IDENTIFIER = re.compile(r"\w+", re.ASCII)
+LITERAL = re.compile(r"CPyStatics\[(\d+)\]")
+LITERALS_CREATED = "    is_initialized = 1;\n"
+"""The statement in the main unit that follows the creation of the literals."""
 
 
 def can_compile() -> bool:
@@ -60,68 +76,228 @@ class MypycBuild(build_ext):
     """Builds the extensions into odradek/_native, where `odradek._compiled` finds them."""
 
     def run(self) -> None:
-        """Translate the sources in the build directory to C, compile them and record their hashes."""
+        """Translate the sources in the build directory to C and compile them, unless the extensions are up to date."""
         root, temp_dir = Path(self.build_lib).absolute(), Path(self.build_temp).absolute()
         native_dir = root / "odradek" / "_native"
+        stamp_path = native_dir / "stamp"
+        if refresh_stamp(stamp_path, root):
+            return
+        # 1. Remove the stamp first. Without it the extensions are not used, so an interrupted build is safe.
+        stamp_path.unlink(missing_ok=True)
         shutil.rmtree(native_dir, ignore_errors=True)
         if self.editable_mode or not self.extensions:
             self.extensions = []
             return
-        from mypyc.build import mypycify
-
-        # Hash the sources before compiling. If one is edited during the build, its hash will not match and the
-        # extensions will not be used.
-        stamp = loader.compute_stamp(str(root))
-        options = [
-            "--config-file=",
-            "--ignore-missing-imports",
-            "--follow-imports=silent",
-            f"--cache-dir={temp_dir}/mypy",
-        ]
-        with contextlib.chdir(root):
-            self.extensions = mypycify(
-                [*options, *(loader.source_path(module, "") for module in loader.MODULES)],
-                group_name="odradek",
-                multi_file=True,
-                opt_level="1",  # -O2 doubles the build time and executes only 2% fewer instructions
-                debug_level="0",
-                target_dir=str(temp_dir),
-            )
-        for extension in self.extensions:
-            extension.name = f"odradek._native.{extension.name}"
-            extension.extra_compile_args = [*extension.extra_compile_args, "-w", "-fvisibility=hidden"]
-            extension.extra_link_args = ["-s"] if sys.platform == "linux" else []
-            extension._needs_stub = False  # normally set by finalize_options, which saw only the placeholder
-        self.parallel = True
+        # 2. Compile a copy of exactly what is hashed, so that an edit during the build makes the stamp stale.
+        report(f"translating {len(loader.MODULES)} modules to C with mypyc (ODRADEK_PURE=1 skips compilation)")
+        sources, interfaces = read_inputs(root, loader.MODULES)
+        self.extensions = translate(sources | interfaces, temp_dir / "generated")
         super().run()
-        # Write the source hashes last. Without this file the extensions are not used, so an interrupted build is safe.
-        (native_dir / "stamp").write_text(stamp)
+        # 3. Write the stamp last.
+        stamp_path.write_text(loader.create_stamp(sources, interfaces))
+        if root.samefile("src"):  # change times would not survive installation from a wheel
+            refresh_stamp(stamp_path, root)
 
     def build_extensions(self) -> None:
-        """Compile the C files of each extension in parallel; setuptools only parallelises across extensions."""
-        compile_serially = self.compiler.compile
+        """Compile the C files that are not in the cache, in parallel, and link the extensions."""
+        from mypy.version import __version__ as mypy_version
+
+        library, *shims = self.extensions
+        generated_dir = Path(self.build_temp).absolute() / "generated"
+        headers = [(generated_dir / name).read_text() for name in ("__native_odradek.h", "__native_internal_odradek.h")]
+        files = {Path(path).name: Path(path).read_text(encoding="utf-8") for path in library.sources}
+        units = split_units(files, "".join(headers))
+
+        includes = [f"-I{directory}" for directory in (*library.include_dirs, *self.compiler.include_dirs)]
+        compile_c = [*self.compiler.compiler_so, *includes, *library.extra_compile_args, "-w", "-fvisibility=hidden"]
+        link = [*self.compiler.linker_so, *(["-s"] if sys.platform == "linux" else [])]
+        compiler_version = subprocess.check_output([*self.compiler.compiler_so, "--version"], text=True)
+        cache = BuildCache(generated_dir.with_name("cache"), toolchain=sys.version + mypy_version + compiler_version)
+
+        objects = [
+            cache.add([*compile_c, "-c", *(["-O3"] if name == PER_RECORD_UNIT else [])], code)
+            for name, code in sorted(units.items(), key=lambda unit: len(unit[1]), reverse=True)
+        ]
+        # A shim is a single file, so one command compiles and links it.
+        link_shim = [*link, *includes, "-fPIC", "-DNDEBUG", "-O1"]
+        outputs = {shim.name: cache.add(link_shim, Path(shim.sources[0]).read_text()) for shim in shims}
+        cache.build()
+
+        for name, output in outputs.items():
+            os.makedirs(os.path.dirname(self.get_ext_fullpath(name)), exist_ok=True)
+            shutil.copy(output, self.get_ext_fullpath(name))
+        subprocess.run([*link, *objects, "-o", self.get_ext_fullpath(library.name)], check=True)
+
+
+def read_inputs(root: Path, modules: Iterable[str]) -> tuple[dict[str, bytes], dict[str, bytes]]:
+    """Read the compiled modules and everything that they import, directly or through another module's interface.
+
+    Returns:
+        The source of each of these files, and the interface of each uncompiled one, by path relative to `root`.
+    """
+    sources: dict[str, bytes] = {}
+    interfaces: dict[str, bytes] = {}
+    compiled = set(modules)
+    pending = ["odradek._compiled", *sorted(compiled)]  # a change of MODULES also makes the build stale
+    while pending:
+        module = pending.pop()
+        base = module.replace(".", "/")
+        path = next((path for path in (f"{base}/__init__.py", f"{base}.py") if (root / path).is_file()), None)
+        if path is None or path in sources:
+            continue
+        sources[path] = (root / path).read_bytes()
+        if module not in compiled:
+            interfaces[path] = loader.extract_interface(sources[path])
+        pending += find_imports(interfaces.get(path, sources[path]), package=os.path.dirname(path).replace("/", "."))
+    return sources, interfaces
+
+
+def find_imports(source: bytes, *, package: str) -> Iterator[str]:
+    """Yield the full name of everything that a module imports, whether or not it is a module."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            module = resolve_name("." * node.level + (node.module or ""), package)
+            yield module
+            yield from (f"{module}.{alias.name}" for alias in node.names)
+
+
+def translate(inputs: dict[str, bytes], directory: Path) -> list[Extension]:
+    """Run mypyc on `inputs` in a new directory. Return the shared library, followed by the shim of each module."""
+    from mypyc.build import mypycify
+
+    shutil.rmtree(directory, ignore_errors=True)
+    source_dir = directory / "python"
+    for path, content in inputs.items():
+        (source_dir / path).parent.mkdir(parents=True, exist_ok=True)
+        (source_dir / path).write_bytes(content)
+        for package in Path(path).parents[:-1]:
+            (source_dir / package / "__init__.py").touch()
+    options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={os.devnull}"]
+    with contextlib.chdir(source_dir):
+        extensions = mypycify(
+            [*options, *(loader.source_path(module, "") for module in loader.MODULES)],
+            group_name="odradek",
+            multi_file=True,
+            opt_level="1",  # -O2 doubles the build time and executes only 2% fewer instructions
+            debug_level="0",
+            target_dir=str(directory),
+        )
+    for extension in extensions:
+        extension.name = f"odradek._native.{extension.name}"
+        extension._needs_stub = False  # normally set by finalize_options, which saw only the placeholder
+    return extensions
+
+
+def split_units(files: dict[str, str], header: str) -> dict[str, str]:
+    """Turn mypyc's C files into translation units that change only when their own module is affected.
+
+    As generated, all files share one header and one array of literals, so almost any edit changes all of them. Each
+    unit instead gets only the declarations that it uses, and its own array of literals, which the main unit fills.
+
+    Args:
+        files: The code of each C file of the shared library, by name.
+        header: The generated headers, concatenated.
+    """
+    units = {name: code for name, code in files.items() if not name.endswith(PER_RECORD_SOURCES)}
+    per_record = "\n".join(code for name, code in files.items() if name not in units)
+    units[PER_RECORD_UNIT] = VARINT_READER.sub("inline __attribute__((always_inline)) ", per_record)
+
+    before, after = units.pop(MAIN_UNIT).split(LITERALS_CREATED)
+    for name, code in units.items():
+        if indexes := list(dict.fromkeys(LITERAL.findall(code))):
+            array = f"CPyStatics_{name.removesuffix('.c')}"
+            positions = {index: position for position, index in enumerate(indexes)}
+            code = LITERAL.sub(lambda match: f"{array}[{positions[match[1]]}]", code)  # noqa: B023
+            units[name] = f"PyObject *{array}[{len(indexes)}];\n{code}"
+            before += (
+                f"{{ extern PyObject *{array}[]; static const int indexes[] = {{{', '.join(indexes)}}};\n"
+                f"for (int i = 0; i < {len(indexes)}; i++) {array}[i] = CPyStatics[indexes[i]]; }}\n"
+            )
+    units[MAIN_UNIT] = before + LITERALS_CREATED + after
+
+    header = GENERATED_INCLUDE.sub("", header)
+    declarations = {match["symbol"] or match["type"]: match[0] for match in DECLARATION.finditer(header)}
+    preamble = re.sub(r"\n+", "\n", DECLARATION.sub("", header))
+    return {
+        name: preamble + select_declarations(code, declarations) + GENERATED_INCLUDE.sub("", code)
+        if GENERATED_INCLUDE.search(code)
+        else code
+        for name, code in units.items()
+    }
+
+
+def select_declarations(code: str, declarations: dict[str, str]) -> str:
+    """Return the declarations that `code` needs, each after those that it depends on."""
+    visited: set[str] = set()
+
+    def visit(text: str) -> Iterator[str]:
+        for name in sorted(declarations.keys() & set(IDENTIFIER.findall(text))):
+            if name not in visited:
+                visited.add(name)
+                yield from visit(declarations[name])
+                yield declarations[name]
+
+    return "".join(visit(code))
+
+
+class BuildCache:
+    """The C compiler's outputs from the previous build, each named after a hash of its command and source."""
+
+    def __init__(self, directory: Path, *, toolchain: str) -> None:
+        """Open the cache. `toolchain` identifies the compiler and the headers that the sources include."""
+        self._directory = directory
+        self._toolchain = toolchain
+        self._jobs: dict[Path, tuple[list[str], str]] = {}
+
+    def add(self, command: list[str], code: str) -> Path:
+        """Return the path at which `build` will provide the output of a compiler command for `code`."""
+        key = hashlib.sha256(repr((self._toolchain, command, code)).encode()).hexdigest()
+        output = self._directory / f"{key}.o"
+        self._jobs[output] = command, code
+        return output
+
+    def build(self) -> None:
+        """Create the missing outputs in the order in which they were added, and delete those that are not needed."""
+        self._directory.mkdir(parents=True, exist_ok=True)
+        missing = [output for output in self._jobs if not output.exists()]
+        report(f"compiling {len(missing)} of {len(self._jobs)} C files")
+        total_size, done_size = sum(len(self._jobs[output][1]) for output in missing), 0
         with ThreadPoolExecutor(os.cpu_count()) as pool:
+            for size in pool.map(self._compile, missing):
+                done_size += size
+                if len(missing) > 10 and 10 * done_size // total_size > 10 * (done_size - size) // total_size:
+                    report(f"compiled {100 * done_size // total_size}%")
+        for path in set(self._directory.iterdir()) - self._jobs.keys():
+            path.unlink()
 
-            def compile_file(source: str, extra_postargs: list[str], **options: object) -> str:
-                flags = ["-O3"] if source.endswith(PER_RECORD_UNIT) else []
-                return compile_serially([source], extra_postargs=[*extra_postargs, *flags], **options)[0]
-
-            def compile_in_parallel(sources: list[str], **options: object) -> list[str]:
-                if per_record := [source for source in sources if source.endswith(PER_RECORD_SOURCES)]:
-                    unit = Path(per_record[0]).with_name(PER_RECORD_UNIT)
-                    code = b"\n".join(Path(source).read_bytes() for source in per_record)
-                    unit.write_bytes(VARINT_READER.sub(b"inline __attribute__((always_inline)) ", code))
-                    sources = [str(unit), *(source for source in sources if source not in per_record)]
-                largest_first = sorted(sources, key=os.path.getsize, reverse=True)
-                return list(pool.map(lambda source: compile_file(source, **options), largest_first))
-
-            self.compiler.compile = compile_in_parallel
-            super().build_extensions()
+    def _compile(self, output: Path) -> int:
+        command, code = self._jobs[output]
+        partial = output.with_suffix(f".{os.getpid()}")
+        subprocess.run([*command, "-x", "c", "-", "-o", partial], input=code.encode(), check=True)
+        partial.replace(output)
+        return len(code)
 
 
-# The empty placeholder extension gives the wheel its platform tag. MypycBuild replaces it with the real extensions, so
-# that mypyc does not run when only the package metadata is requested.
-setup(
-    ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [],
-    cmdclass={"build": CleanBuild, "build_ext": MypycBuild},
-)
+def refresh_stamp(path: Path, root: Path) -> bool:
+    """Return whether the build is up to date. If it is, update its stamp so that startup need not read any source."""
+    stamp = path.exists() and loader.revalidate_stamp(path.read_text(errors="replace"), root)
+    if stamp:
+        path.with_suffix(".new").write_text(stamp)
+        path.with_suffix(".new").replace(path)
+    return bool(stamp)
+
+
+def report(message: str) -> None:
+    """Print a progress message, even with `--quiet`."""
+    print(f"odradek: {message}", file=sys.stderr, flush=True)
+
+
+if __name__ == "__main__":
+    # The empty placeholder extension gives the wheel its platform tag. MypycBuild replaces it with the real extensions,
+    # so that mypyc does not run when only the package metadata is requested.
+    setup(
+        ext_modules=[Extension(loader.LIBRARY, [])] if can_compile() else [],
+        cmdclass={"build": CleanBuild, "build_ext": MypycBuild},
+    )

@@ -271,7 +271,7 @@ def _select_acls(by_principal: dict[str, dict[bytes, Acl]], principal: str, host
     """Yield the ACLs of one resource pattern that apply to a client."""
     for name in (principal, WILDCARD_PRINCIPAL):
         if name in by_principal:
-            yield from (acl for acl in by_principal[name].values() if acl.host in (host, WILDCARD))
+            yield from [acl for acl in by_principal[name].values() if acl.host in (host, WILDCARD)]
 
 
 @lru_cache(maxsize=1024)

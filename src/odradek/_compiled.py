@@ -1,7 +1,8 @@
 """Loads the performance-critical modules that mypyc has compiled (docs/design/adr/0012-mypyc-compilation.md).
 
-setup.py builds the modules in `MODULES` into odradek/_native, together with a file named `stamp` that holds the hash of
-each source. The compiled modules are used only if these hashes match, so an edited source always takes effect. Compiled
+setup.py builds the modules in `MODULES` into odradek/_native, together with a file named `stamp` that holds the hashes
+of the build's inputs: the source of each compiled module, and the interface of each module that they depend on (see
+`extract_interface`). The compiled modules are used only if these hashes match, so an edit always takes effect. Compiled
 modules call each other directly, so either all of them are loaded or none. ODRADEK_PURE=1 selects the Python sources.
 
 In addition to passing `mypy --strict`, a compiled module must not:
@@ -23,7 +24,7 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
@@ -114,6 +115,8 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 """The directory that contains the odradek package."""
 NATIVE_DIR = os.path.join(ROOT, "odradek", "_native")
 EXTENSION_SUFFIX = EXTENSION_SUFFIXES[0]
+_ABSENT = "-"
+"""Stands for a stamp field without a value."""
 
 
 @cache
@@ -127,10 +130,11 @@ def activate() -> str | None:
         return f"{PURE_ENV_VAR} is set"
     try:
         with open(os.path.join(NATIVE_DIR, "stamp")) as file:
-            if file.read() != compute_stamp():
-                return "the compiled modules do not match the sources or this Python version"
+            stamp = file.read()
     except (OSError, UnicodeDecodeError):
         return "not compiled"
+    if revalidate_stamp(stamp) is None:
+        return "the compiled modules do not match the sources or this Python version"
     finder = _ExtensionFinder()
     sys.meta_path.insert(0, finder)
     try:
@@ -175,20 +179,90 @@ def describe_build() -> str:
     return "compiled" if is_compiled() else f"pure Python: {activate()}"
 
 
-def compute_stamp(root: str = ROOT) -> str:
-    """Return the interpreter's ABI tag and the hash of each compiled module's source.
+def create_stamp(sources: Mapping[str, bytes], interfaces: Mapping[str, bytes]) -> str:
+    """Return the interpreter's ABI tag and a line with the path and hashes of each input of a build.
 
     Args:
+        sources: The source of each compiled module and dependency, by its path relative to `ROOT`.
+        interfaces: The interface of each uncompiled dependency, by the same path.
+    """
+    lines = [
+        f"{path} {_hash(source)} {_hash(interfaces[path]) if path in interfaces else _ABSENT} {_ABSENT}"
+        for path, source in sources.items()
+    ]
+    return "\n".join([*lines, EXTENSION_SUFFIX])  # the tag is last, so a truncated stamp is invalid
+
+
+def revalidate_stamp(stamp: str, root: str = ROOT) -> str | None:
+    """Check a stamp against the sources.
+
+    A file is hashed only if its size or change time differs from the stamp, and parsed only if its hash differs too.
+
+    Args:
+        stamp: The result of `create_stamp` or of this function.
         root: Directory that contains the odradek package.
 
-    Raises:
-        OSError: A source file cannot be read.
+    Returns:
+        The stamp with the current hashes, sizes and change times, or None if the build is stale.
     """
-    lines = [EXTENSION_SUFFIX]
-    for module in MODULES:
-        with open(source_path(module, root), "rb") as file:
-            lines.append(f"{module} {source_hash(file.read()).hex()}")
-    return "\n".join(lines)
+    *lines, abi_tag = stamp.split("\n")
+    if abi_tag != EXTENSION_SUFFIX:
+        return None
+    try:
+        for index, line in enumerate(lines):
+            path, content_hash, interface_hash, recorded_version = line.split()
+            status = os.stat(f"{root}/{path}")
+            if (version := f"{status.st_size}:{status.st_ctime_ns}") == recorded_version:
+                continue
+            with open(f"{root}/{path}", "rb", buffering=0) as file:
+                source = file.read()
+            current_hash = _hash(source)
+            if current_hash != content_hash and (
+                interface_hash == _ABSENT or _hash(extract_interface(source)) != interface_hash
+            ):
+                return None
+            lines[index] = f"{path} {current_hash} {interface_hash} {version}"
+    except (OSError, SyntaxError, ValueError):
+        return None
+    return "\n".join([*lines, abi_tag])
+
+
+def extract_interface(source: bytes) -> bytes:
+    """Return a module's source without comments, docstrings and function bodies.
+
+    mypyc sees only this part of an uncompiled module, so no other part can affect the compiled code. A method that
+    introduces an attribute keeps its body, because mypy infers the attribute's type from it.
+    """
+    import ast
+
+    def strip(scope: ast.Module | ast.ClassDef) -> None:
+        attributes: set[str] = set()
+        scope.body = [
+            statement
+            for statement in scope.body
+            if not (isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant))
+        ] or [ast.Pass()]
+        for statement in scope.body:
+            if isinstance(statement, ast.ClassDef):
+                strip(statement)
+            elif isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
+                nodes = list(ast.walk(statement))
+                targets = [node for node in nodes if isinstance(node, ast.Attribute) and type(node.ctx) is ast.Store]
+                assigned = {name for name in map(ast.unparse, targets) if name.startswith("self.")}
+                if assigned - attributes:
+                    attributes |= assigned
+                    statement.body = statement.body[ast.get_docstring(statement) is not None :]
+                else:
+                    is_generator = any(isinstance(node, ast.Yield | ast.YieldFrom) for node in nodes)
+                    statement.body = ast.parse("yield" if is_generator else "raise").body
+
+    module = ast.parse(source)
+    strip(module)
+    return ast.unparse(module).encode()
+
+
+def _hash(content: bytes) -> str:
+    return source_hash(content).hex()
 
 
 def source_path(module: str, root: str = ROOT) -> str:
