@@ -606,7 +606,9 @@ class PartitionHost:
 def _get_own_end_offset(slot: _Slot) -> int:
     """Return the log end offset if this writer may have appended records, and otherwise 0."""
     owned = slot.owned
-    return 0 if owned is None or owned.partition.durability.wal is None else owned.partition.log.log_end_offset
+    if owned is None or not owned.partition.durability.acknowledgement.is_replicated:
+        return 0
+    return owned.partition.log.log_end_offset
 
 
 def _needs_object_store(slot: _Slot) -> bool:

@@ -1,18 +1,15 @@
 """Makes a partition's appends wait for disk I/O where necessary.
 
-The acknowledgement of an append is delayed in four cases:
+An append is acknowledged once the partition's `Acknowledgement` has released it. The topic config can delay it further:
 
-- The log is on an isolated disk, whose `IoQueue` writes the append in another thread.
-- The topic config requires a flush.
-- The topic has `preallocate=true`. Such a topic buffers appends in memory and writes them in the background with direct
-  I/O (a direct write).
-- In cluster mode, the append must be committed to the broker's write-ahead log (WAL). The local log is then only a
-  cache, so no append waits for a flush. WalDurability implements this case.
+- It requires a flush.
+- It has `preallocate=true`. Such a topic buffers appends in memory and writes them in the background with direct I/O (a
+  direct write).
 
 The start of an append is delayed in two cases:
 
 - Backpressure. Appended data is synced in the background in fixed-size chunks, called writeback windows. Appends pause
-  if the disk falls behind with these syncs or with direct writes, or if the WAL is full.
+  if the disk falls behind with these syncs or with direct writes, or if the write-ahead log is full.
 - Log replacement. At the end of a log directory move, the future log replaces the current log.
 
 A DurabilityBarrier delays acknowledgements, and an AppendQueue delays the start of appends. Both are created lazily,
@@ -28,12 +25,20 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar, cast
 
+from odradek.broker.partition.acknowledgement import (
+    INLINE,
+    NO_HELD_OFFSET,
+    Acknowledgement,
+    DurabilityBarrier,
+    DurabilityListener,
+    NoListener,
+    QueuedAcknowledgement,
+)
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
 from odradek.storage.env.fs import Buffer
 from odradek.storage.log.partition_log import PartitionLog
 
-NO_HELD_OFFSET: Final = LONG_MAX
 _PAUSE_BACKPRESSURE: Final = "backpressure"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
@@ -42,38 +47,6 @@ MAX_EXCESS_WAIT_S: Final = 0.05
 
 MAX_UNWRITTEN_BYTES = 16 * 1024 * 1024
 """Appends pause when more than this is buffered in memory for direct writes."""
-
-
-class DurabilityListener(Protocol):
-    """The Partition methods that are called when its durability state changes."""
-
-    def update_fast_path_flags(self) -> None:
-        """Recompute the cached flag that lets an append skip the waits in this module."""
-
-    def wake_waiters(self) -> None:
-        """Retry the delayed fetches."""
-
-    def on_disk_write_completed(self) -> None:
-        """Expose and acknowledge the records whose flush or direct write has completed."""
-
-    def on_queued_write_completed(self) -> None:
-        """Expose and acknowledge the records that an isolated disk has written."""
-
-
-class _NoListener:
-    """Ignores the disk operations that complete after their partition was closed."""
-
-    def update_fast_path_flags(self) -> None:
-        pass
-
-    def wake_waiters(self) -> None:
-        pass
-
-    def on_disk_write_completed(self) -> None:
-        pass
-
-    def on_queued_write_completed(self) -> None:
-        pass
 
 
 T = TypeVar("T")
@@ -94,91 +67,6 @@ class PartitionIo(Protocol[P_contra]):
 
     def start_writeback(self, partition: P_contra) -> None:
         """Start syncing a full writeback window. Pauses appends while too many syncs are outstanding."""
-
-
-class PartitionWal(Protocol[P_contra]):
-    """Commits the appends of a cluster's partitions, and notifies their WalDurability with `on_committed`."""
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether producers must call `wait_for_capacity` before they append."""
-
-    async def wait_for_capacity(self) -> None:
-        """Wait, for a limited time, until a producer may try to append. It must then do so without suspending."""
-
-    def accepts_append(self, is_from_client: bool) -> bool:
-        """Return whether there is capacity for another batch. Coordinators may use a reserve."""
-
-    def append(self, partition: P_contra, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """Queue a copy of a batch for the next possible commit.
-
-        Args:
-            partition: An attached partition.
-            batch: The batch as it was written to the local log. The caller may reuse the buffer afterwards.
-            base_offset: Its first offset, which must be the end offset of the partition's previous batch.
-            end_offset: The offset after its last record.
-        """
-
-
-class DurabilityBarrier:
-    """Keeps records invisible and unacknowledged until a required flush, direct write or commit completes.
-
-    Such records are called held. The high watermark cannot pass `first_held_offset`. Appends that arrive during one
-    disk operation are released together by the next.
-    """
-
-    __slots__ = ("_failure", "_held_end_offset", "_waiters", "first_held_offset")
-
-    def __init__(self) -> None:
-        self.first_held_offset = NO_HELD_OFFSET
-        self._held_end_offset = 0  # end offset of the latest held append
-        self._failure: Exception | None = None  # set once the barrier has failed permanently
-        self._waiters: list[tuple[int, asyncio.Future[None]]] = []  # (end offset, future)
-
-    @property
-    def is_holding(self) -> bool:
-        """Whether any records are held back."""
-        return self.first_held_offset != NO_HELD_OFFSET
-
-    def hold(self, base_offset: int, end_offset: int) -> None:
-        """Hold back an append and all later ones."""
-        self.first_held_offset = min(self.first_held_offset, base_offset)
-        self._held_end_offset = end_offset
-
-    def release(self, offset: int) -> None:
-        """Release the records below `offset`, or all records if `offset` covers every append passed to `hold`."""
-        if not self.is_holding:
-            return
-        self.first_held_offset = (
-            NO_HELD_OFFSET if self._held_end_offset <= offset else max(self.first_held_offset, offset)
-        )
-        if not self._waiters:
-            return
-        still_waiting = []
-        for end_offset, future in self._waiters:
-            if end_offset > self.first_held_offset:
-                still_waiting.append((end_offset, future))
-            elif not future.done():
-                future.set_result(None)
-        self._waiters = still_waiting
-
-    async def wait(self, end_offset: int) -> None:
-        """Wait until the records below `end_offset` are released, or raise the error passed to `fail`."""
-        if end_offset > self.first_held_offset:
-            if self._failure is not None:
-                raise self._failure
-            future = asyncio.get_running_loop().create_future()
-            self._waiters.append((end_offset, future))
-            await future
-
-    def fail(self, reason: Exception) -> None:
-        """Fail all current and future waiters."""
-        self._failure = reason
-        waiters, self._waiters = self._waiters, []
-        for _, future in waiters:
-            if not future.done():
-                future.set_exception(reason)
-                future.exception()  # mark as retrieved, so that asyncio does not log it if the waiter is gone
 
 
 class AppendQueue:
@@ -293,7 +181,8 @@ class PartitionDurability(Generic[P_contra]):
         background_io: Performs flushes, direct writes and writeback.
 
     Attributes:
-        wal: The write-ahead log that commits the appends. None except in a WalDurability.
+        acknowledgement: Holds each append until it is written or committed. `attach` selects it for the log's disk, and
+            `Partition.attach_wal` adds a write-ahead log.
     """
 
     def __init__(self, partition: P_contra, log: PartitionLog, background_io: PartitionIo[P_contra]) -> None:
@@ -305,8 +194,7 @@ class PartitionDurability(Generic[P_contra]):
         self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
         self._write_barrier: DurabilityBarrier | None = None  # created by the first buffered append
         self._io_queue = log.disk.queue
-        self._queue_barrier: DurabilityBarrier | None = None  # created by the first append to an isolated disk
-        self.wal: PartitionWal[P_contra] | None = None
+        self.acknowledgement: Acknowledgement = INLINE
         self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
         self._is_wakeup_scheduled = False
         self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
@@ -314,8 +202,9 @@ class PartitionDurability(Generic[P_contra]):
     def attach(self, log: PartitionLog) -> None:
         """Use a new log, and let `background_io` perform its flushes, direct writes and writeback."""
         self._log = log
-        self._io_queue = log.disk.queue
-        self._queue_barrier = self._write_barrier = self._flush_barrier = None
+        queue = self._io_queue = log.disk.queue
+        self.acknowledgement = INLINE if queue is None else QueuedAcknowledgement(self._partition, queue)
+        self._write_barrier = self._flush_barrier = None
         if self._explicit_flush_barrier is not None:
             self._explicit_flush_barrier.release(NO_HELD_OFFSET)  # a future log is flushed before it is promoted
         self._planned_flush_offset = 0
@@ -323,16 +212,10 @@ class PartitionDurability(Generic[P_contra]):
         log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
         self.schedule_timed_flush()
 
-    def is_committed(self, end_offset: int) -> bool:
-        """Return whether a WAL has the records below `end_offset`, so that they survive the loss of this broker."""
-        return False
-
-    async def wait_until_committed(self, end_offset: int) -> None:
-        """Wait until the WAL, if any, has the records below `end_offset`. Raises like `wait_until_durable`."""
-
     def detach(self) -> None:
         """Drop the reference to a partition that gets no further appends, so that the two do not form a cycle."""
-        self._partition = cast(P_contra, _NoListener())
+        self._partition = cast(P_contra, NoListener())
+        self.acknowledgement.detach()
 
     def schedule_timed_flush(self) -> None:
         """Schedule a flush according to the log's current flush.ms."""
@@ -340,7 +223,7 @@ class PartitionDurability(Generic[P_contra]):
 
     @property
     def appends_may_await_disk(self) -> bool:
-        """Whether the next append may have to wait for a flush, direct write or commit. Queued writes do not count."""
+        """Whether the next append may have to wait for a flush or a direct write."""
         config = self._log.config
         append_may_require_flush = config.flush_on_append or config.flush_messages < LONG_MAX
         has_pending_flush = self._flush_barrier is not None and self._flush_barrier.is_holding
@@ -349,45 +232,23 @@ class PartitionDurability(Generic[P_contra]):
 
     def cap_at_pending_flush(self, offset: int) -> int:
         """Cap a high watermark candidate at the first record that awaits a queued write, required flush or commit."""
-        if self._queue_barrier is not None:
-            offset = min(offset, self._queue_barrier.first_held_offset)
+        offset = self.acknowledgement.cap(offset)
         return offset if self._flush_barrier is None else min(offset, self._flush_barrier.first_held_offset)
 
-    def on_append(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """Start any direct write, flush or commit that an append requires.
-
-        Args:
-            batch: The batch as it was written to the log.
-            base_offset: Its first offset.
-            end_offset: The offset after its last record.
-        """
-        self.hold_until_written(base_offset, end_offset)
-        if self._log.direct_writes.has_unwritten:
-            self._schedule_direct_write(base_offset, end_offset)
-        self._make_durable(batch, base_offset, end_offset)
-
-    def _make_durable(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
+    def on_append(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
+        """Start any write, flush or commit that an append requires. Takes and returns like `Acknowledgement.hold`."""
         log = self._log
-        if log.durability.is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
+        is_held = self.acknowledgement.hold(batch, base_offset, end_offset)
+        if log.direct_writes.has_unwritten:
+            self._schedule_direct_write(base_offset, end_offset)
+        if self._is_flush_due(max(log.recovery_point, self._planned_flush_offset)):
             self._require_flush(base_offset, end_offset)
         elif log.config.flush_ms < LONG_MAX:
             self._background_io.schedule_timed_flush(self._partition)
+        return is_held
 
-    def hold_until_written(self, base_offset: int, end_offset: int) -> None:
-        """Hold back an append until the queue has written it, if the disk is isolated."""
-        queue = self._io_queue
-        if queue is None:
-            return
-        barrier = self._queue_barrier
-        if barrier is None:
-            barrier = self._queue_barrier = DurabilityBarrier()
-        barrier.hold(base_offset, end_offset)
-        queue.notify(self._on_queue_written, end_offset)
-
-    def _on_queue_written(self, end_offset: int) -> None:
-        if self._queue_barrier is not None:
-            self._queue_barrier.release(end_offset)
-            self._partition.on_queued_write_completed()
+    def _is_flush_due(self, flushed_offset: int) -> bool:
+        return not self.acknowledgement.is_replicated and self._log.durability.is_flush_due(flushed_offset)
 
     def wake_when_disk_responds(self) -> None:
         """Retry the delayed fetches after a read has raised DiskBusy."""
@@ -403,7 +264,7 @@ class PartitionDurability(Generic[P_contra]):
         """Start the flush that a retried batch still requires if the broker was killed after appending it."""
         log = self._log
         is_unflushed = end_offset > log.recovery_point and not self.is_awaiting_disk(end_offset)
-        if is_unflushed and log.durability.is_flush_due(log.recovery_point):
+        if is_unflushed and self._is_flush_due(log.recovery_point):
             self._require_flush(base_offset, log.log_end_offset)
 
     def _require_flush(self, base_offset: int, end_offset: int) -> None:
@@ -423,7 +284,7 @@ class PartitionDurability(Generic[P_contra]):
 
     def is_awaiting_disk(self, end_offset: int) -> bool:
         """Return whether the append ending at `end_offset` (exclusive) awaits a write, a flush or a commit."""
-        if self._queue_barrier is not None and end_offset > self._queue_barrier.first_held_offset:
+        if self.acknowledgement.is_holding(end_offset):
             return True
         write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
         if write_barrier is not None and end_offset > write_barrier.first_held_offset:
@@ -453,20 +314,20 @@ class PartitionDurability(Generic[P_contra]):
             UnknownPartition: The topic was deleted meanwhile.
             NotLeader: The broker was fenced or is shutting down. The records may still have been committed.
         """
-        await self.wait_until_committed(end_offset)
+        await self.acknowledgement.wait(end_offset)
         await self.wait_until_written(end_offset)
-        if self._queue_barrier is not None:
-            await self._queue_barrier.wait(end_offset)
         if self._flush_barrier is not None:
             await self._flush_barrier.wait(end_offset)
 
     async def flush(self) -> None:
         """Flush the records appended so far, whatever the topic config, without holding back the high watermark.
 
-        On a full or hung disk, this waits until the disk recovers. It raises like `wait_until_durable`.
+        On a full or hung disk, this waits until the disk recovers. Replicated records wait for their commit instead. It
+        raises like `wait_until_durable`.
         """
         flushed_offset, end_offset = self._log.recovery_point, self._log.log_end_offset
-        if flushed_offset < end_offset:
+        await self.acknowledgement.wait_until_committed(end_offset)
+        if flushed_offset < end_offset and not self.acknowledgement.is_committed(end_offset):
             barrier = self._explicit_flush_barrier
             if barrier is None:
                 barrier = self._explicit_flush_barrier = DurabilityBarrier()
@@ -486,7 +347,9 @@ class PartitionDurability(Generic[P_contra]):
     @property
     def has_append_capacity(self) -> bool:
         """Whether an append can proceed without queueing."""
-        return self._append_queue is None and (self._io_queue is None or not self._io_queue.is_backlogged)
+        if self._append_queue is not None or self.acknowledgement.is_paused:
+            return False
+        return self._io_queue is None or not self._io_queue.is_backlogged
 
     async def wait_to_produce(self, request_bytes: int) -> None:
         """Wait until a producer may append. The caller must then append without suspending.
@@ -497,6 +360,7 @@ class PartitionDurability(Generic[P_contra]):
         Raises:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
+        await self.acknowledgement.wait_for_capacity()
         disk, queue = self._log.disk, self._io_queue
         disk.waiting_bytes += request_bytes
         try:
@@ -583,80 +447,11 @@ class PartitionDurability(Generic[P_contra]):
 
     def fail_waiting_appends(self, reason: Exception) -> None:
         """Fail the appends that await the disk and wake those that are queued."""
-        for barrier in (self._queue_barrier, self._write_barrier, self._flush_barrier, self._explicit_flush_barrier):
+        self.acknowledgement.fail(reason)
+        for barrier in (self._write_barrier, self._flush_barrier, self._explicit_flush_barrier):
             if barrier is not None:
                 barrier.fail(reason)
         self._pause_reasons = _NO_PAUSE_REASONS
         if self._append_queue is not None:
             self._append_queue.release_all()
             self._append_queue = None
-
-
-class WalDurability(PartitionDurability[P_contra]):
-    """The durability of a cluster's partition, whose appends wait for a commit instead of a flush.
-
-    Args:
-        previous: The partition's durability so far. Its records count as committed, and no append may be waiting.
-        wal: Commits all later appends.
-    """
-
-    def __init__(self, previous: PartitionDurability[P_contra], wal: PartitionWal[P_contra]) -> None:
-        super().__init__(previous._partition, previous._log, previous._background_io)
-        self.wal = wal
-        self._wal = wal  # never None
-        self._commit_barrier = DurabilityBarrier()  # holds every offset that the WAL has not committed
-        self._commit_barrier.hold(self._log.log_end_offset, NO_HELD_OFFSET)
-
-    def on_committed(self, offset: int) -> None:
-        """Expose and acknowledge the records below `offset`, which the WAL has committed."""
-        self._commit_barrier.release(offset)
-        self._partition.on_disk_write_completed()
-
-    def is_committed(self, end_offset: int) -> bool:
-        """Return whether the WAL has the records below `end_offset`."""
-        return end_offset <= self._commit_barrier.first_held_offset
-
-    async def wait_until_committed(self, end_offset: int) -> None:
-        """Wait until `is_committed`."""
-        await self._commit_barrier.wait(end_offset)
-
-    @property
-    def appends_may_await_disk(self) -> bool:
-        """Always True."""
-        return True
-
-    def cap_at_pending_flush(self, offset: int) -> int:
-        """Also cap at the first uncommitted record."""
-        return super().cap_at_pending_flush(min(offset, self._commit_barrier.first_held_offset))
-
-    def _make_durable(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        self._wal.append(self._partition, batch, base_offset, end_offset)
-
-    def on_duplicate(self, base_offset: int, end_offset: int) -> None:
-        """Do nothing, because the original batch is committed or queued."""
-
-    def is_awaiting_disk(self, end_offset: int) -> bool:
-        """Also count the wait for the commit."""
-        return not self.is_committed(end_offset) or super().is_awaiting_disk(end_offset)
-
-    async def flush(self) -> None:
-        """Wait only for the commit of the records appended so far."""
-        await self._commit_barrier.wait(self._log.log_end_offset)
-
-    @property
-    def has_append_capacity(self) -> bool:
-        """False while the WAL is full."""
-        if self._wal.is_paused:
-            return False
-        return self._append_queue is None and (self._io_queue is None or not self._io_queue.is_backlogged)
-
-    async def wait_to_produce(self, request_bytes: int) -> None:
-        """First wait while the WAL is full."""
-        if self._wal.is_paused:
-            await self._wal.wait_for_capacity()
-        await PartitionDurability.wait_to_produce(self, request_bytes)  # mypyc does not support super() in coroutines
-
-    def fail_waiting_appends(self, reason: Exception) -> None:
-        """Also fail the appends that await their commit."""
-        self._commit_barrier.fail(reason)
-        super().fail_waiting_appends(reason)

@@ -2,8 +2,8 @@
 
 Invariant: log start offset <= last stable offset <= high watermark <= log end offset. While this broker is the only ISR
 member, the high watermark advances with each append. It does not pass an append that awaits a flush required by the
-topic config, or that is still in memory awaiting a direct I/O write (`preallocate=true`). In cluster mode it
-follows the commits of the write-ahead log instead, which continue after a demotion.
+topic config, or that is still in memory awaiting a direct I/O write (`preallocate=true`). With a write-ahead log it
+follows the commits instead, which continue after a demotion.
 
 `append` never suspends. Producers must await `durability.wait_for_append_capacity` before it, and must not be
 acknowledged until `can_acknowledge` returns True.
@@ -19,7 +19,8 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from odradek.broker.partition.durability import PartitionDurability, PartitionIo, PartitionWal, WalDurability
+from odradek.broker.partition.acknowledgement import PartitionWal, WalAcknowledgement
+from odradek.broker.partition.durability import PartitionDurability, PartitionIo
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
@@ -327,13 +328,12 @@ class Partition:
             if validated is not None:
                 log.on_append_failed(validated)
             raise disk.unavailable_error()
-        wal = self.durability.wal
-        if wal is not None and (self.failure is not None or not wal.accepts_append(origin is AppendOrigin.CLIENT)):
+        acknowledgement = self.durability.acknowledgement
+        rejection = acknowledgement.find_rejection(origin is AppendOrigin.CLIENT)
+        if rejection is not None:
             if validated is not None:
                 log.on_append_failed(validated)
-            if self.failure is not None:
-                raise self.failure.with_traceback(None)
-            raise NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
+            raise rejection
         try:
             result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)
         except StorageFailure as failure:
@@ -347,9 +347,11 @@ class Partition:
             stats.messages_in += end_offset - result.base_offset
             if not self._append_advances_high_watermark:
                 self._after_append(result.batch, result.base_offset, end_offset)
-            elif disk.queue is not None:
-                self.durability.hold_until_written(result.base_offset, end_offset)
-            elif log.advance_high_watermark(end_offset) and self._waiters:
+            elif (
+                not acknowledgement.hold(result.batch, result.base_offset, end_offset)
+                and log.advance_high_watermark(end_offset)
+                and self._waiters
+            ):
                 self.wake_waiters()
         else:
             self.durability.on_duplicate(result.base_offset, result.last_offset + 1)
@@ -413,8 +415,7 @@ class Partition:
 
     def _after_append(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
         log = self.log
-        self.durability.on_append(batch, base_offset, end_offset)
-        if log.disk.queue is None and self.durability.wal is None:  # otherwise the append is held
+        if not self.durability.on_append(batch, base_offset, end_offset):
             self.maybe_increment_high_watermark()
         if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
             self._delivery_scheduler.reschedule(self)
@@ -422,27 +423,28 @@ class Partition:
     def maybe_increment_high_watermark(self) -> None:
         """Advance the high watermark as far as the ISR and pending flushes allow, and wake delayed fetches."""
         log = self.log
-        offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, log.log_end_offset)
-        has_wal = self.durability.wal is not None
-        offset = self.durability.cap_at_pending_flush(log.log_end_offset if has_wal else offset)
+        offset = log.log_end_offset
+        if not self.durability.acknowledgement.is_replicated:
+            if not self.is_leader:
+                return
+            offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, offset)
         last_stable_offset = log.last_stable_offset
-        if (has_wal or self.leader_id == self._node_id) and log.advance_high_watermark(offset):
+        if log.advance_high_watermark(self.durability.cap_at_pending_flush(offset)):
             self._wake_delayed_produces()
             delivery = log.delivery
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
 
-    def attach_wal(self, wal: PartitionWal[Partition]) -> WalDurability[Partition]:
+    def attach_wal(self, wal: PartitionWal[Partition]) -> WalAcknowledgement[Partition]:
         """Treat the log's records as committed, and hold all later ones until `wal` has committed them.
 
         Returns:
-            The new `durability`, to which `wal` reports its commits.
+            The new acknowledgement, to which `wal` reports its commits.
         """
-        durability = WalDurability(self.durability, wal)
-        self.durability = durability
-        durability.attach(self.log)
+        acknowledgement = WalAcknowledgement(self, self.durability.acknowledgement, wal, self.log.log_end_offset)
+        self.durability.acknowledgement = acknowledgement
         self.on_disk_write_completed()
-        return durability
+        return acknowledgement
 
     def on_disk_write_completed(self) -> None:
         """Expose and acknowledge the records whose flush, direct write or commit has completed."""

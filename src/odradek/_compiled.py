@@ -57,6 +57,7 @@ MODULES = (
     "odradek.broker.network.route",
     "odradek.broker.network.run_queue",
     "odradek.broker.network.send_queue",
+    "odradek.broker.partition.acknowledgement",
     "odradek.broker.partition.durability",
     "odradek.broker.partition.manager",
     "odradek.broker.partition.partition",

@@ -115,12 +115,12 @@ class DelayedProduce(DelayedOperation):
 
 
 def _is_lost_by_demotion(partition: Partition) -> bool:
-    """In cluster mode, queued appends still commit after a demotion. An error would make producers repeat them."""
-    return not partition.is_leader and partition.durability.wal is None
+    """Replicated appends still commit after a demotion. An error would make producers repeat them."""
+    return not partition.is_leader and not partition.durability.acknowledgement.is_replicated
 
 
 def _find_failure(partition: Partition, end_offset: int, acks: int) -> Exception | None:
-    if partition.durability.is_committed(end_offset):
+    if partition.durability.acknowledgement.is_committed(end_offset):
         return None
     if partition.failure is not None:  # checked early: an fsync that succeeds after a failed one proves nothing
         return partition.failure

@@ -30,7 +30,7 @@ from odradek.broker.cluster.wal.limits import InlineBudget, WalCapacity
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
-from odradek.broker.partition.durability import WalDurability
+from odradek.broker.partition.acknowledgement import WalAcknowledgement
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import Histogram
@@ -57,8 +57,8 @@ class _Stream:
     """The appends of one attached partition."""
 
     __slots__ = (
+        "acknowledgement",
         "blocked",
-        "durability",
         "end_offset",
         "id",
         "is_attached",
@@ -69,10 +69,10 @@ class _Stream:
     )
 
     def __init__(
-        self, partition_id: TopicIdPartition, partition: Partition, durability: WalDurability[Partition]
+        self, partition_id: TopicIdPartition, partition: Partition, acknowledgement: WalAcknowledgement[Partition]
     ) -> None:
         self.id = partition_id
-        self.durability = durability
+        self.acknowledgement = acknowledgement
         self.partition = partition
         self.is_internal = partition_id.topic in INTERNAL_TOPICS
         self.is_attached = True
@@ -198,7 +198,7 @@ class WriteAheadLog:
             PartitionError: The partition was detached, deleted or went offline first.
         """
         try:
-            await partition.durability.wait_until_committed(end_offset)
+            await partition.durability.acknowledgement.wait_until_committed(end_offset)
         except PartitionError:
             if self._context.writer.failure is not None:
                 raise self._context.writer.failure from None
@@ -425,7 +425,7 @@ class WriteAheadLog:
                 if entry.stream.is_attached:
                     if entry.object is not None and entry.object.linkable_key is not None:
                         entry.stream.stored.append(_describe_entry(entry, entry.object.linkable_key))
-                    entry.stream.durability.on_committed(entry.end_offset)
+                    entry.stream.acknowledgement.on_committed(entry.end_offset)
             self.capacity.add_row(size_bytes, batch_count)
             self._request_offload_if_due()
         for wal_object in sources:
