@@ -1,4 +1,4 @@
-"""The differences of three handlers in cluster mode. A single node does not import this module.
+"""The differences of four handlers in cluster mode. A single node does not import this module.
 
 Produce:
 
@@ -10,6 +10,8 @@ Produce:
 
 DeleteRecords commits the offset to the database before any consumer can see it. It also accepts the end offset of
 a damaged segment that keeps a partition offline, even for an internal topic.
+
+AlterReplicaLogDirs is rejected.
 
 WriteTxnMarkers rejects the delayed requests of other brokers; see `odradek.broker.cluster.peers.transactions`.
 """
@@ -23,17 +25,19 @@ from typing import Final
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import BATCHES_PER_STEP, ProduceApi, ProduceResult
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, WriteMarker
+from odradek.broker.cluster.host import ClusterHosting, PartitionRef
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import (
     DeleteRecordsTimeout,
+    LogDirMoveUnsupported,
     NotEnoughReplicas,
     NotLeader,
     PartitionOffline,
     UnknownPartition,
     UnknownTopicId,
 )
-from odradek.broker.partition.manager import PartitionManager, PartitionOwnership, PartitionRef, to_timeout_s
+from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import collect, sliced
@@ -44,6 +48,7 @@ from odradek.protocol.messages.delete_records import DeleteRecordsRequest, Delet
 from odradek.protocol.messages.describe_producers import PartitionResponse
 from odradek.protocol.messages.write_txn_markers import WritableTxnMarker, WriteTxnMarkersRequest
 from odradek.protocol.records.batch import HEADER, MAGIC_V2, header_from_fields
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import OutOfOrderSequence, StorageFailure
 from odradek.storage.types import TopicPartition
 
@@ -63,18 +68,19 @@ class ClusteredProduceApi:
     """Handles Produce. It wraps ProduceApi, because a compiled class cannot be subclassed.
 
     Args:
-        api: Appends the batches. Its `on_rejected` is set.
-        partitions: The partitions hosted by this broker, with their `ownership`.
+        api: Appends the batches. Its `on_rejected` must call `record_rejection`.
+        partitions: The partitions hosted by this broker.
+        hosting: Opens them.
         image: Returns the current metadata image.
     """
 
-    def __init__(self, api: ProduceApi, partitions: PartitionManager, image: Callable[[], MetadataImage]) -> None:
-        assert partitions.ownership is not None
+    def __init__(
+        self, api: ProduceApi, partitions: PartitionManager, hosting: ClusterHosting, image: Callable[[], MetadataImage]
+    ) -> None:
         self._api = api
         self._partitions = partitions
-        self._ownership = partitions.ownership
+        self._hosting = hosting
         self._image = image
-        api.on_rejected = self._on_rejected
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """See `ProduceApi.produce`."""
@@ -97,38 +103,51 @@ class ClusteredProduceApi:
     async def _produce_when_open(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
         are_hosted = await collect(map(self._is_hosted, call.batches))
         missing = [_to_ref(batch) for batch, is_hosted in zip(call.batches, are_hosted, strict=True) if not is_hosted]
-        await self._ownership.wait_until_open(missing, to_timeout_s(call.timeout_ms))
+        await self._hosting.wait_for_missing(missing, to_timeout_s(call.timeout_ms))
         return await self._api.produce_in_steps(call, context)
 
-    def _on_rejected(self, batch: ProduceBatch, records: memoryview | None, failure: Exception) -> Exception:
-        """Record a rejection, because the producer's next batch may find the partition available."""
-        if records is None or len(records) < HEADER.size:
-            return failure
-        header = header_from_fields(HEADER.unpack_from(records))
-        if header.magic != MAGIC_V2 or header.producer_id < 0:
-            return failure
-        if isinstance(failure, OutOfOrderSequence) and self._ownership.follows_rejected_batch(_to_ref(batch), header):
-            failure = NotEnoughReplicas("The producer's previous batch was rejected, and must be retried first.")
-        if isinstance(failure, _RETRIABLE_ERRORS):
-            self._ownership.on_produce_rejected(_to_ref(batch), header)
+
+def record_rejection(
+    hosting: ClusterHosting, batch: ProduceBatch, records: memoryview | None, failure: Exception
+) -> Exception:
+    """Record a rejection, because the producer's next batch may find the partition available."""
+    if records is None or len(records) < HEADER.size:
         return failure
+    header = header_from_fields(HEADER.unpack_from(records))
+    if header.magic != MAGIC_V2 or header.producer_id < 0:
+        return failure
+    if isinstance(failure, OutOfOrderSequence) and hosting.follows_rejected_batch(_to_ref(batch), header):
+        failure = NotEnoughReplicas("The producer's previous batch was rejected, and must be retried first.")
+    if isinstance(failure, _RETRIABLE_ERRORS):
+        hosting.on_produce_rejected(_to_ref(batch), header)
+    return failure
 
 
 def _to_ref(batch: ProduceBatch) -> PartitionRef:
     return batch.topic_name if batch.topic_id is None else batch.topic_id, batch.index
 
 
-class ClusteredDeleteRecordsApi(DeleteRecordsApi):
-    """Handles DeleteRecords for partitions that have an `ownership`."""
+async def reject_log_dir_move(tp: TopicPartition, path: str) -> None:
+    """Raise LogDirMoveUnsupported, in place of `AlterLogDirsManager.alter`."""
+    raise LogDirMoveUnsupported("The logs of a cluster member are a cache and cannot be moved.")
 
-    @property
-    def _ownership(self) -> PartitionOwnership:
-        assert self._partitions.ownership is not None
-        return self._partitions.ownership
+
+class ClusteredDeleteRecordsApi(DeleteRecordsApi):
+    """Handles DeleteRecords. `hosting` commits the offsets; the other arguments are those of DeleteRecordsApi."""
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        hosting: ClusterHosting,
+        checkpoint_log_start_offsets: Callable[[], Awaitable[Mapping[Disk, StorageFailure] | None]],
+        internal_topics: frozenset[str],
+    ) -> None:
+        super().__init__(partitions, checkpoint_log_start_offsets, internal_topics)
+        self._hosting = hosting
 
     async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
         """Also wait for the partitions that are being opened, and reopen those with a damaged segment."""
-        await self._partitions.wait_until_all_open(
+        await self._hosting.wait_until_open(
             ((topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions),
             request.timeout_ms,
         )
@@ -139,7 +158,7 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
                 if result.error_code != ErrorCode.KAFKA_STORAGE_ERROR:  # also if the client is not authorized
                     continue
                 tp = TopicPartition(topic.name, entry.partition_index)
-                if await self._ownership.delete_damaged_records(tp, entry.offset, timeout_s):
+                if await self._hosting.delete_damaged_records(tp, entry.offset, timeout_s):
                     result.error_code, result.low_watermark = ErrorCode.NONE, entry.offset
         return response
 
@@ -147,7 +166,7 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
         return partition.plan_record_deletion(offset)
 
     async def _commit(self, offsets: Mapping[Partition, int], timeout_ms: int) -> Mapping[Partition, Exception]:
-        advanced = set(await self._ownership.advance_log_starts(offsets, to_timeout_s(timeout_ms)))
+        advanced = set(await self._hosting.advance_log_starts(offsets, to_timeout_s(timeout_ms)))
         failures: dict[Partition, Exception] = {}
         async for partition in sliced(offsets):
             if not partition.is_leader:

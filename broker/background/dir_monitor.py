@@ -18,12 +18,13 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
+from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.errors import ControllerClosed
 from odradek.broker.metadata.features import supports_cordoned_dirs
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.single_node import SingleNodeHosting
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
@@ -59,10 +60,10 @@ SMALL_DISK_DIVISOR = 50
 class LogDirReporter:
     """Reports log directory events to the controller and shuts the broker down on fatal failures.
 
-    The partition manager and controller are created later and must be supplied through `attach`.
-
     Args:
         logs: Log manager that owns the directories.
+        hosting: Provides the directory of each replica.
+        controller: Records the reported events in the cluster metadata.
         is_metadata_dir: Returns whether a directory holds the cluster metadata log.
         on_fatal_error: Called with an error message to shut the broker down.
         timeout_ms: Deadline for reporting a failure (log.dir.failure.timeout.ms).
@@ -70,29 +71,22 @@ class LogDirReporter:
 
     def __init__(
         self,
+        *,
         logs: LogManager,
+        hosting: SingleNodeHosting,
+        controller: QuorumController,
         is_metadata_dir: Callable[[LogDir], bool],
         on_fatal_error: Callable[[str], None],
         timeout_ms: int,
     ) -> None:
         self._logs = logs
+        self._hosting = hosting
+        self._controller = controller
         self._is_metadata_dir = is_metadata_dir
         self._on_fatal_error = on_fatal_error
         self._timeout_ms = timeout_ms
         self._tasks = TaskOwner("directory reports")
         self._offline_dir_ids: set[bytes] = set()
-        self._partitions: PartitionManager
-        self._controller: Controller
-
-    def attach(self, partitions: PartitionManager, controller: Controller) -> None:
-        """Set the partition manager and controller. Must be called before any event is reported.
-
-        Args:
-            partitions: Provides the directory of each replica and takes the partitions of a failed directory offline.
-            controller: Records the reported events in the cluster metadata.
-        """
-        self._partitions = partitions
-        self._controller = controller
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Report the directories chosen for new replicas and the current set of cordoned directories.
@@ -101,7 +95,7 @@ class LogDirReporter:
             delta: The committed metadata change.
             image: The metadata after the change.
         """
-        assignments = self._partitions.new_directory_assignments(delta)
+        assignments = self._hosting.new_directory_assignments(delta)
         if assignments:
             self._tasks.spawn("assignments", self._report_assignments(assignments))
         cordoned_may_have_changed = delta.features_changed or any(
@@ -109,19 +103,6 @@ class LogDirReporter:
         )
         if cordoned_may_have_changed and supports_cordoned_dirs(image):
             self._tasks.spawn("cordoned", self._report_cordoned())
-
-    def fail_log_dir(self, log_dir: LogDir, failure: StorageFailure) -> None:
-        """Take a log directory offline.
-
-        Args:
-            log_dir: A directory from `log.dirs`, or the separate metadata log directory.
-            failure: The error that caused it.
-        """
-        if log_dir in self._logs.dirs:
-            self._partitions.handle_log_dir_failure(log_dir, failure)
-        elif log_dir.is_online:
-            log_dir.fail(failure)
-            self.on_dir_failure(log_dir, failure)
 
     def on_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
         """Report a failed directory to the controller, or shut down if the failure is fatal.
@@ -155,7 +136,7 @@ class LogDirReporter:
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
                 await controller.handle_directories_offline(
-                    frozenset(self._offline_dir_ids), self._partitions.directory_assignments(controller.image)
+                    frozenset(self._offline_dir_ids), self._hosting.directory_assignments(controller.image)
                 )
         except TimeoutError:
             self._on_fatal_error(
@@ -178,17 +159,17 @@ class LogDirMonitor:
 
     Args:
         logs: Log manager that owns the directories.
-        reporter: Notified when a check fails.
+        partitions: Takes a directory offline when its check fails.
         executors: Executors for disk I/O.
         min_free_bytes: The free space below which a directory is full, or -1 for the default.
     """
 
     def __init__(
-        self, logs: LogManager, reporter: LogDirReporter, executors: Executors, min_free_bytes: int = -1
+        self, logs: LogManager, partitions: PartitionManager, executors: Executors, min_free_bytes: int = -1
     ) -> None:
         self._min_free_bytes = min_free_bytes
         self._logs = logs
-        self._reporter = reporter
+        self._partitions = partitions
         self._executors = executors
         self._disk_space: dict[LogDir, DiskSpace] = {}  # as of the last check
 
@@ -231,7 +212,7 @@ class LogDirMonitor:
         try:
             self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(self._check_dir, log_dir))
         except StorageFailure as failure:
-            self._reporter.fail_log_dir(log_dir, failure)
+            self._partitions.handle_log_dir_failure(log_dir, failure)
 
     async def _check_until_writable(self, log_dir: LogDir) -> None:
         was_full = log_dir.disk.is_full  # a write found no space
@@ -278,10 +259,19 @@ class DiskStallMonitor:
         partitions: Notified when a disk's state changes.
         executors: Stop waiting for a stalled disk at shutdown.
         config: Provides the ages at which an operation is overdue, and at which startup abandons its directory.
+        while_blocked: Called by every check that finds a blocked disk.
+        fails_stalled_dirs: Whether a directory goes offline when it has stalled for log.dir.failure.timeout.ms.
     """
 
     def __init__(
-        self, logs: LogManager, partitions: PartitionManager, executors: Executors, config: LogManagerConfig
+        self,
+        logs: LogManager,
+        partitions: PartitionManager,
+        executors: Executors,
+        config: LogManagerConfig,
+        *,
+        while_blocked: Callable[[], None],
+        fails_stalled_dirs: bool,
     ) -> None:
         self._queues = {log_dir: log_dir.disk.queue for log_dir in logs.dirs if log_dir.disk.queue is not None}
         self._partitions = partitions
@@ -292,9 +282,9 @@ class DiskStallMonitor:
         self._has_started = False
         self._blocked_dirs: set[LogDir] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self.while_blocked: Callable[[], None] = lambda: None  # called by every check that finds a blocked disk
+        self._while_blocked = while_blocked
+        self._fails_stalled_dirs = fails_stalled_dirs
         self.is_stopping = False  # a stalled directory then goes offline, so that the others can close cleanly
-        self.fails_stalled_dirs = False  # after log.dir.failure.timeout.ms, so that other brokers can take over
 
     def watch_startup(self) -> None:
         """Abandon any disk that hangs before `start`. Its operations then fail, which takes its directory offline."""
@@ -363,8 +353,8 @@ class DiskStallMonitor:
                     if partition.log.disk is disk:
                         partition.on_disk_state_changed()
             if disk.is_blocked:
-                self.while_blocked()
-            if self.fails_stalled_dirs and disk.is_stalled and seconds >= self._failure_timeout_s:
+                self._while_blocked()
+            if self._fails_stalled_dirs and disk.is_stalled and seconds >= self._failure_timeout_s:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
             if self.is_stopping and disk.is_blocked:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -53,7 +53,6 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import Clock, Rng
-from odradek.storage.errors import StorageFailure
 
 logger: Final = logging.getLogger(__name__)
 
@@ -90,7 +89,6 @@ class SharedController(Controller):
 
     Args:
         database: Stores the log. Its writer must be registered before the first operation.
-        cluster_id: Cluster id for the images.
         topic_policy: Defaults and constraints for topics.
         clock: Wall and monotonic time.
         rng: Generates topic ids, command ids and backoffs.
@@ -105,7 +103,6 @@ class SharedController(Controller):
         self,
         *,
         database: ClusterDatabase,
-        cluster_id: str,
         topic_policy: TopicControlContext,
         clock: Clock,
         rng: Rng,
@@ -115,7 +112,6 @@ class SharedController(Controller):
         topic_policy = topic_policy._replace(replicas=SharedReplicaPolicy())
         super().__init__(topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks)
         self._database = database
-        self.image = MetadataImage(cluster_id, epoch=EPOCH)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._operations: dict[_Operation, None] = {}  # an ordered set; the first one may be running
         # A caller of catch_up needs a read that starts after its call. All such callers share the next one.
@@ -146,25 +142,23 @@ class SharedController(Controller):
         database = self._database
         return database.metadata_connection.last_error is None and database.heartbeat_connection.last_error is None
 
-    async def load(self) -> MetadataImage:
+    async def load(self, cluster_id: str) -> MetadataImage:
         """Load the latest snapshot, replay the log after it and return the image. Publishes nothing.
 
         Raises:
             MetadataError: The log is corrupt or unsupported.
         """
+        self.image = MetadataImage(cluster_id, epoch=EPOCH)
         async with self._publish_lock:
             await self._load_snapshot()
         await self._read_to_end()
         return self.image
 
-    async def start(
-        self, registration: BrokerRegistration, before_publish: Callable[[MetadataImage], Awaitable[None]] | None = None
-    ) -> MetadataImage:
+    async def start(self, registration: BrokerRegistration) -> MetadataImage:
         """Bootstrap the log if it is empty, register this broker as unfenced and publish the first image.
 
         Args:
             registration: This broker's registration. Its log directories are not recorded.
-            before_publish: Awaited with the first image.
 
         Returns:
             The first published image.
@@ -184,8 +178,6 @@ class SharedController(Controller):
 
         await self.execute_without_timeout(plan, size=MAX_INLINE_OPERATION_SIZE + 1)  # it may hash passwords
         async with self._publish_lock:
-            if before_publish is not None:
-                await before_publish(self.image)
             self._started = True
             self._publishers.publish_initial(self.image)
         self._database.notification_listeners.append(self._on_notification)
@@ -238,10 +230,6 @@ class SharedController(Controller):
         if self._is_snapshot_due():
             self._ensure_task("snapshot", self._write_snapshot)
 
-    def fail(self, failure: StorageFailure) -> None:
-        """Stop, and fail all pending operations with `failure` as their cause."""
-        self._fail(failure)
-
     async def close(self) -> None:
         """Stop without waiting for PostgreSQL. An append that is in flight may still be committed."""
         self._fail(ControllerClosed("the controller is closed"))
@@ -250,13 +238,6 @@ class SharedController(Controller):
 
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
         """Record nothing, because local logs are only a cache."""
-
-    async def cordon_directories(self, cordoned: Collection[bytes]) -> None:
-        """Record nothing, because local logs are only a cache."""
-
-    async def handle_directories_offline(self, offline: Collection[bytes], assignments: DirectoryAssignments) -> None:
-        """Report a task failure, which ends this writer so that other brokers take its partitions over."""
-        self._tasks.report_failure("directories", ControllerClosed("a log directory has failed"))
 
     # --- writing ---
 

@@ -30,7 +30,7 @@ from odradek.broker.cluster.wal.replay import Replay, replay_wals
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.partition.errors import NotLeader, PartitionError, PartitionOpening, UnknownPartition
-from odradek.broker.partition.manager import PartitionManager, PartitionRef
+from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.backoff import Backoff
@@ -61,6 +61,9 @@ PARTITIONS_PER_STEP: Final = 100
 MAX_REJECTED_PRODUCERS: Final = 10_000
 REJECTION_EXPIRY_S: Final = 300.0
 EXECUTOR: Final = "partition opening"
+
+PartitionRef = tuple[str | bytes, int]
+"""A topic name or id, as in a request, and a partition index."""
 
 
 class _State(Enum):
@@ -99,8 +102,8 @@ class _Rejection(NamedTuple):
     expiry_s: float
 
 
-class PartitionHost:
-    """Opens and releases partitions. Implements `PartitionOwnership`.
+class ClusterHosting:
+    """Opens and releases partitions. Implements `PartitionHosting`.
 
     Args:
         context: The shared state, whose `owned` it maintains.
@@ -159,7 +162,6 @@ class PartitionHost:
         self._is_closed = False
         self.failover_seconds = Histogram()
         self.open_seconds = Histogram()
-        partitions.ownership = self
 
     def count_by_state(self) -> dict[str, int]:
         """Return the number of partitions that are opening, serving, offline and releasing."""
@@ -195,17 +197,20 @@ class PartitionHost:
         """Stop serving the partitions that were demoted or deleted, and start opening the new ones."""
         entries = (*delta.deleted_partitions, *delta.created_partitions, *delta.changed_partitions)
         self._reconcile(entry.topic_partition for entry in entries)
-        self._partitions.on_metadata_update(delta, image)
+        for topic in delta.deleted_topics:
+            self._partitions.topic_stats.remove_topic(topic.name)
+            self._remote_stats.remove_topic(topic.name)
+        list(self._partitions.reconfigure_in_steps(delta, image))
         self._should_acquire.set()  # the last attempt may have failed because its image was outdated
 
-    # --- PartitionOwnership ---
+    # --- requests ---
 
     def has_lease(self) -> bool:
-        """See `PartitionOwnership`."""
+        """See `PartitionHosting`."""
         return not self._is_closed and self._context.writer.has_lease()
 
     def explain_absence(self, topic: str, index: int) -> PartitionError:
-        """See `PartitionOwnership`."""
+        """See `PartitionHosting`."""
         partition = self._context.image().partition(TopicPartition(topic, index))
         if partition is None:
             return UnknownPartition(f"This cluster has no partition {topic[:255]}-{index}.")
@@ -213,8 +218,17 @@ class PartitionHost:
             return PartitionOpening(partition.leader, partition.leader_epoch, opening.ended)
         return NotLeader(partition.leader, partition.leader_epoch)
 
-    async def wait_until_open(self, refs: Sequence[PartitionRef], timeout_s: float) -> None:
-        """See `PartitionOwnership`."""
+    def will_reopen(self, tp: TopicPartition) -> bool:
+        """Return True, because every failure to open a partition is retried."""
+        return True
+
+    async def wait_until_open(self, partitions: Iterable[tuple[str, int]], timeout_ms: int) -> None:
+        """See `PartitionHosting`."""
+        if missing := [tp for tp in await collect(partitions) if self._partitions.find(tp) is None]:
+            await self.wait_for_missing(missing, to_timeout_s(timeout_ms))
+
+    async def wait_for_missing(self, refs: Sequence[PartitionRef], timeout_s: float) -> None:
+        """Catch up with the metadata unless all these partitions are being opened, and wait for those that are."""
         deadline_s = self._loop.time() + timeout_s
         await asyncio.sleep(0)  # a handler has no task until it suspends
         async for ref in sliced(refs):
@@ -228,7 +242,7 @@ class PartitionHost:
                     await asyncio.wait([opening.ended], timeout=remaining_s)
 
     def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader) -> None:
-        """See `PartitionOwnership`."""
+        """Keep a new producer's later batches from overtaking this one, in case the partition is opened in between."""
         if len(ref[0]) > MAX_TOPIC_LENGTH:  # no topic can have this name, and it may take 32 KiB
             return
         key = ref, header.producer_id
@@ -248,11 +262,11 @@ class PartitionHost:
             rejections[header.producer_id] = _Rejection(header, now_s + REJECTION_EXPIRY_S)
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
-        """See `PartitionOwnership`."""
+        """Return whether this batch directly follows its producer's last one that `on_produce_rejected` received."""
         return self._successors.get((ref, header.producer_id)) == (header.producer_epoch, header.base_sequence)
 
     async def advance_log_starts(self, offsets: Mapping[Partition, int], timeout_s: float) -> Collection[Partition]:
-        """See `PartitionOwnership`."""
+        """Commit the offsets to the database before applying them. See `PartitionHosting`."""
         offsets, advanced = dict(offsets), set[Partition]()  # the commit may outlive the call
 
         async def commit() -> None:
@@ -277,7 +291,16 @@ class PartitionHost:
         return tuple(advanced)
 
     async def delete_damaged_records(self, tp: TopicPartition, offset: int, timeout_s: float) -> bool:
-        """See `PartitionOwnership`."""
+        """Reopen a partition from `offset` if a damaged segment that ends there keeps it offline.
+
+        Args:
+            tp: The offline partition.
+            offset: The new log start offset.
+            timeout_s: Maximum time to wait for the commit. The partition is opened afterwards.
+
+        Returns:
+            Whether `offset` has become the log start offset in time.
+        """
         is_deleted = False
 
         async def commit() -> None:
@@ -355,7 +378,8 @@ class PartitionHost:
         if slot.state is not _State.SERVING:
             slot.state = _State.SERVING
             self._forget_failures(slot.tp)
-            self._partitions.add(partition, image)
+            partition.reconfigure(self._partitions.get_log_config(slot.tp.topic, image))
+            self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
                 rejections = self._rejections.pop(ref, {})
                 self._rejection_count -= len(rejections)

@@ -11,7 +11,7 @@ from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
-from odradek.broker.cluster.host import PartitionHost
+from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.leadership import LeadershipManager
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.wal.log import WriteAheadLog
@@ -22,7 +22,7 @@ from odradek.broker.monitoring.remote import RemoteProblem
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class ClusterMonitor:
-    """The cluster components to report on. The last two are None until startup has created them."""
+    """The cluster components to report on."""
 
     context: ClusterContext
     membership: MembershipManager
@@ -32,8 +32,8 @@ class ClusterMonitor:
     compaction_uploader: CompactionUploader
     store_maintenance: StoreMaintenance
     peer_offsets: PeerOffsets
-    host: PartitionHost | None = None
-    leadership: LeadershipManager | None = None
+    host: ClusterHosting
+    leadership: LeadershipManager
 
     @property
     def connections(self) -> dict[str, DatabaseConnection]:

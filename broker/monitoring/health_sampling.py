@@ -118,7 +118,7 @@ def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> No
     builder.add_slow("slow_commits", cluster.wal.commit_seconds)
     builder.add("wal_full", cluster.wal.capacity.is_full)
     builder.add("offload_age_seconds", cluster.offloader.age_s)
-    builder.add("opening_partitions", 0 if cluster.host is None else cluster.host.count_by_state().get("opening", 0))
+    builder.add("opening_partitions", cluster.host.count_by_state().get("opening", 0))
     builder.add("peer_failures", 0 if (client := cluster.peer_offsets.client) is None else client.failure_count)
     maintenance = cluster.store_maintenance
     builder.add("unknown_objects", maintenance.collector.unknown_object_count)

@@ -41,16 +41,16 @@ class NoListener:
     """Ignores the disk operations that complete after their partition was closed."""
 
     def update_fast_path_flags(self) -> None:
-        pass
+        """Do nothing."""
 
     def wake_waiters(self) -> None:
-        pass
+        """Do nothing."""
 
     def on_disk_write_completed(self) -> None:
-        pass
+        """Do nothing."""
 
     def on_queued_write_completed(self) -> None:
-        pass
+        """Do nothing."""
 
 
 P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)

@@ -72,7 +72,7 @@ class InternalTopicLog:
         self._partitions = partitions
         self._run_io = run_io
         self._opened: dict[int, tuple[Partition, int]] = {}  # with the leader epoch at that time
-        self.has_lease = partitions.has_lease
+        self.has_lease = partitions.hosting.has_lease
 
     async def open(self, partition: int, is_cancelled: Callable[[], bool]) -> None:
         """Wait until a partition is open, this broker has its lease, and earlier appends have been committed.
@@ -82,14 +82,14 @@ class InternalTopicLog:
             is_cancelled: Returns True once the caller no longer needs the partition, which ends the wait.
 
         Raises:
-            PartitionError: The partition is unknown, or is offline on a single node.
+            PartitionError: The partition is unknown, or stays offline.
         """
         tp = TopicPartition(self._topic, partition)
         self._opened.pop(partition, None)
         while not is_cancelled():
             try:
-                await self._partitions.wait_until_open(*tp)
-                if self.has_lease() and not self._partitions.is_postponed(tp):
+                await self._partitions.hosting.wait_until_open([tp], 0)
+                if self.has_lease():
                     hosted_partition = self._partitions.get(*tp)
                     hosted_partition.ensure_leader()
                     await hosted_partition.durability.wait_until_durable(hosted_partition.log.log_end_offset)
@@ -99,9 +99,9 @@ class InternalTopicLog:
             except NotLeader:
                 pass  # either the partition opens later, or the caller is cancelled
             except PartitionOffline:
-                if self._partitions.ownership is None:
+                if not self._partitions.hosting.will_reopen(tp):
                     raise
-                await asyncio.sleep(OFFLINE_RETRY_S)  # a cluster member may open it again in the same leader epoch
+                await asyncio.sleep(OFFLINE_RETRY_S)
             await asyncio.sleep(RETRY_BACKOFF_S)
 
     def is_current(self, partition: int) -> bool:
@@ -204,10 +204,8 @@ class InternalTopicLog:
         await self.flush(partition)
         hosted_partition = await get_writable_partition(self._partitions, TopicPartition(self._topic, partition))
         offset = hosted_partition.plan_record_deletion(offset)
-        if self._partitions.ownership is None:
-            hosted_partition.increment_log_start_offset(offset)
-        elif offset > hosted_partition.log.log_start_offset:
-            await self._partitions.ownership.advance_log_starts({hosted_partition: offset}, to_timeout_s(0))
+        if offset > hosted_partition.log.log_start_offset:
+            await self._partitions.hosting.advance_log_starts({hosted_partition: offset}, to_timeout_s(0))
 
     async def scan(self, partition: int) -> AsyncIterator[bytes]:
         """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.

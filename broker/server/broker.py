@@ -20,7 +20,6 @@ from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, build_registration
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.initial_topics import create_initial_topics
-from odradek.broker.metadata.loader import build_topic_policy
 from odradek.broker.metadata.publishers import MetadataChangeLogger
 from odradek.broker.metadata.takeover import check_no_dynamic_sasl_configs
 from odradek.broker.monitoring.components import MonitoredComponents, MonitoredSecurity
@@ -31,10 +30,8 @@ from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, PARTITION_BYTES
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.server.components import (
-    MaintenanceComponents,
     NetworkComponents,
     RuntimeComponents,
-    StorageComponents,
 )
 from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.handlers import build_routes
@@ -93,16 +90,12 @@ class Broker:
         self.should_restart = False
         self.wrap_routes: WrapRoutes = lambda routes, image: routes
         self.listeners: tuple[ListenerConfig, ...] = ()  # set when their ports are bound
-        self._runtime = runtime = RuntimeComponents(static_resolver=resolver)
-        self._storage = storage = StorageComponents(
-            runtime=runtime, open_files_limit=open_files_limit, on_fatal_error=self.fail
-        )
-        self._maintenance = MaintenanceComponents(runtime=runtime, storage=storage)
+        self._runtime = runtime = RuntimeComponents(static_resolver=resolver, open_files_limit=open_files_limit)
         self._mode = self._create_mode()
+        self._storage = storage = self._mode.storage
+        self._maintenance = self._mode.maintenance
         self._remote_reader = self._mode.remote_reader
-        self._network = NetworkComponents(
-            runtime=runtime, storage=storage, open_files_limit=open_files_limit, remote_reader=self._remote_reader
-        )
+        self._network = NetworkComponents(runtime=runtime, storage=storage, remote_reader=self._remote_reader)
         self._config_publisher = DynamicConfigPublisher(
             dynamic_config=runtime.dynamic_config,
             logs=storage.logs,
@@ -119,17 +112,13 @@ class Broker:
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
     def _create_mode(self) -> BrokerMode:
-        runtime, storage, maintenance = self._runtime, self._storage, self._maintenance
+        runtime, while_disk_blocked = self._runtime, self._reject_blocked_requests
         if not runtime.config.is_clustered:
-            return SingleNodeMode(runtime=runtime, storage=storage, maintenance=maintenance, shutdown=self)
+            return SingleNodeMode(runtime=runtime, shutdown=self, while_disk_blocked=while_disk_blocked)
         from odradek.broker.server.cluster import ClusterMode
 
         return ClusterMode(
-            runtime=runtime,
-            storage=storage,
-            maintenance=maintenance,
-            shutdown=self,
-            is_rejoining=self._restart_count > 0,
+            runtime=runtime, shutdown=self, while_disk_blocked=while_disk_blocked, is_rejoining=self._restart_count > 0
         )
 
     def _lifecycle_steps(self) -> tuple[LifecycleStep, ...]:
@@ -137,12 +126,6 @@ class Broker:
         shared = SharedSteps(
             close_logs=self._close_logs,
             ports=LifecycleStep("ports", self._bind_ports, self._unbind_ports),
-            topic_policy=build_topic_policy(
-                runtime.static_resolver,
-                runtime.config,
-                runtime.dynamic_config.resolver,
-                self._config_publisher.accepts_replicas,
-            ),
             apply_configs=self._apply_configs,
             subscribe=self._subscribe,
             build_registration=self._build_registration,
@@ -383,7 +366,6 @@ class Broker:
         return build_registration(self._runtime.config, self.listeners, directory_ids, incarnation_id=incarnation_id)
 
     async def _stop_tasks(self) -> None:
-        await self._storage.log_dir_reporter.close()
         await self._storage.delivery_scheduler.close()
         await self._runtime.tasks.close()
 
@@ -392,7 +374,10 @@ class Broker:
             runtime=self._runtime, partitions=self._storage.partitions, peers=self._peers
         )
         self._coordinators.start()
-        self._storage.stall_monitor.while_blocked = self._coordinators.reject_blocked_requests
+
+    def _reject_blocked_requests(self) -> None:
+        if self._coordinators is not None:
+            self._coordinators.reject_blocked_requests()
 
     async def _stop_coordinators(self) -> None:
         if self._coordinators is not None:
@@ -419,12 +404,7 @@ class Broker:
         runtime, network = self._runtime, self._network
         assert self._coordinators is not None
         routes, self._fetch_api, self._share_fetch = build_routes(
-            runtime=runtime,
-            storage=self._storage,
-            maintenance=self._maintenance,
-            network=network,
-            coordinators=self._coordinators,
-            remote_reader=self._remote_reader,
+            runtime=runtime, mode=self._mode, network=network, coordinators=self._coordinators
         )
         create_dispatcher = partial(
             RequestDispatcher,

@@ -14,6 +14,9 @@ from functools import partial
 from typing import Final
 
 from odradek import _platform
+from odradek.broker.api import clustered
+from odradek.broker.api.admin.log_dirs import AlterLogDirsApi
+from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
@@ -22,7 +25,7 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
-from odradek.broker.cluster.host import PartitionHost
+from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.leadership import LeadershipManager
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
@@ -38,12 +41,13 @@ from odradek.broker.cluster.startup import (
 )
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.writer import Writer
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND
 from odradek.broker.metadata.takeover import check_can_serve
 from odradek.broker.monitoring.cluster import ClusterMonitor
 from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.remote import RemoteTierMonitor
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.remote.reader import MAINTENANCE_INTERVAL_MS
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
@@ -63,6 +67,7 @@ from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.dirs.cluster_cache import check_cache_dir, reset_cache_dir
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 
 logger: Final = logging.getLogger(__name__)
@@ -82,23 +87,17 @@ class ClusterMode:
 
     peers: PeerClient | None = None
     _cluster: ClusterInfo
-    _controller: SharedController
-    leadership: LeadershipManager
-    host: PartitionHost
 
     def __init__(
         self,
         *,
         runtime: RuntimeComponents,
-        storage: StorageComponents,
-        maintenance: MaintenanceComponents,
         shutdown: ShutdownControl,
+        while_disk_blocked: Callable[[], None],
         is_rejoining: bool,
     ) -> None:
         _platform.use_single_heap()  # many threads allocate transfer buffers
         self._runtime = runtime
-        self._storage = storage
-        self._maintenance = maintenance
         self._shutdown = shutdown
         self._is_rejoining = is_rejoining
         self._can_hand_over = runtime.config.controlled_shutdown_enable
@@ -121,12 +120,37 @@ class ClusterMode:
             tasks=TaskOwner("cluster", self._on_task_failure),
             image=runtime.image,
         )
-        self.remote_reader = create_remote_reader(runtime, storage, context.store, self.remote_stats)
-        self.membership = MembershipManager(context.database, context.config.session_timeout_ms, context.tasks)
-        self.wal = WriteAheadLog(context)
-        self.offloader = Offloader(context, self.wal)
-        self.offloader.delete_old_segments = maintenance.retention.delete_old_segments
+        self.membership = MembershipManager(
+            context.database, context.config.session_timeout_ms, context.tasks, lambda: runtime.image().end_offset
+        )
+        self.wal = WriteAheadLog(context, lambda: self.offloader.request())
+        self.offloader: Offloader = Offloader(
+            context, self.wal, lambda partition: self.maintenance.retention.delete_old_segments(partition)
+        )
         self.hydrator = LogHydrator(context, self._get_spare_bytes)
+        self.storage = storage = StorageComponents(
+            runtime=runtime,
+            create_hosting=self._create_hosting,
+            on_dir_failure=self._on_dir_failure,
+            while_disk_blocked=while_disk_blocked,
+            fails_stalled_dirs=True,  # so that other brokers can take over
+        )
+        self.maintenance = MaintenanceComponents(runtime=runtime, storage=storage)
+        self.remote_reader = create_remote_reader(runtime, storage, context.store, self.remote_stats)
+        runtime.controller = self._controller = SharedController(
+            database=context.database,
+            topic_policy=storage.topic_policy,
+            clock=runtime.clock,
+            rng=runtime.rng,
+            run_in_executor=runtime.executors.run_cpu,
+            tasks=context.tasks,
+        )
+        self.leadership = LeadershipManager(
+            context,
+            self._controller,
+            self.membership,
+            is_balancing_enabled=runtime.static_resolver.get("auto.leader.rebalance.enable"),
+        )
         self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
         self.store_maintenance = StoreMaintenance(context, runtime.clock, lambda: self.membership.current)
         self.remote_monitor = RemoteTierMonitor(store=context.store, catalog=None, stats=self.remote_stats)
@@ -139,9 +163,23 @@ class ClusterMode:
             compaction_uploader=self.compaction_uploader,
             store_maintenance=self.store_maintenance,
             peer_offsets=PeerOffsets(writer.node_id, runtime.clock),
+            host=self.host,
+            leadership=self.leadership,
         )
-        storage.on_dir_failure = self._on_dir_failure
-        storage.stall_monitor.fails_stalled_dirs = True
+
+    def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> ClusterHosting:
+        self.host = ClusterHosting(
+            self.context,
+            partitions=partitions,
+            logs=logs,
+            wal=self.wal,
+            offloader=self.offloader,
+            prepare_log=self.hydrator.prepare_log,
+            stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
+            refresh_metadata=lambda: self._controller.refresh(),
+            remote_stats=self.remote_stats,
+        )
+        return self.host
 
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """See `BrokerMode`. The lifecycle does not stop a step that has failed, so `noop` steps release resources."""
@@ -190,6 +228,25 @@ class ClusterMode:
         self.cluster_monitor.peer_offsets.client = self.peers
         return self.peers
 
+    def create_write_handlers(
+        self,
+        create_produce_api: Callable[..., ProduceApi],
+        marker_appender: LocalMarkerAppender,
+        internal_topics: frozenset[str],
+    ) -> Sequence[object]:
+        """See `BrokerMode`."""
+        partitions, hosting, image = self.storage.partitions, self.host, self._runtime.image
+        produce = create_produce_api(on_rejected=partial(clustered.record_rejection, hosting))
+        checkpoint = self.maintenance.checkpoints.checkpoint_log_start_offsets
+        return (
+            clustered.ClusteredProduceApi(produce, partitions, hosting, image),
+            clustered.ClusteredDeleteRecordsApi(partitions, hosting, checkpoint, internal_topics),
+            clustered.ClusteredPartitionTransactionsApi(
+                partitions, marker_appender, image, self._runtime.config.node_id
+            ),
+            AlterLogDirsApi(clustered.reject_log_dir_move),
+        )
+
     def start_background(self) -> None:
         """See `BrokerMode`."""
         self._runtime.scheduler.schedule_periodic(
@@ -201,7 +258,7 @@ class ClusterMode:
             wal=self.wal,
             offloader=self.offloader,
             remote_stats=self.remote_stats,
-            log_dirs=self._storage.logs.dirs,
+            log_dirs=self.storage.logs.dirs,
             on_isolated=self._restart_without_handover,
             on_disk_full=self._shutdown.fail,
         )
@@ -221,8 +278,8 @@ class ClusterMode:
         return "" if self.context.writer.has_lease() else "no read lease: PostgreSQL is not responding"
 
     def _get_spare_bytes(self, path: str) -> int:
-        log_dir = self._storage.logs.dir_for_path(path)
-        return 0 if log_dir is None else self._storage.log_dir_monitor.spare_bytes(log_dir)
+        log_dir = self.storage.logs.dir_for_path(path)
+        return 0 if log_dir is None else self.storage.log_dir_monitor.spare_bytes(log_dir)
 
     # --- failures ---
 
@@ -257,8 +314,8 @@ class ClusterMode:
             raise BrokerStopping("startup was interrupted")
 
     async def _check_dirs(self) -> None:
-        for log_dir in self._storage.logs.dirs:
-            await self._storage.run_metadata_io(partial(check_cache_dir, self._storage.fs, log_dir.path))
+        for log_dir in self.storage.logs.dirs:
+            await self.storage.run_metadata_io(partial(check_cache_dir, self.storage.fs, log_dir.path))
 
     async def _open_cluster(self) -> None:
         runtime, connection = self._runtime, self.context.database.metadata_connection
@@ -267,10 +324,10 @@ class ClusterMode:
         await log_unsafe_settings(connection)
 
     async def _lock_dirs(self) -> None:
-        await self._storage.lock_dirs(self._cluster.cluster_id)
+        await self.storage.lock_dirs(self._cluster.cluster_id, is_cache=True)
 
     async def _check_identities(self) -> None:
-        storage, cluster_id = self._storage, self._cluster.cluster_id
+        storage, cluster_id = self.storage, self._cluster.cluster_id
         for log_dir in storage.logs.dirs:
             if log_dir.failure is not None:
                 raise log_dir.failure
@@ -284,27 +341,16 @@ class ClusterMode:
         await claim_store(self.context.database.metadata_connection, self.context.store, self._cluster)
 
     async def _load_metadata(self, shared: SharedSteps) -> None:
-        runtime, context = self._runtime, self.context
-        runtime.controller = self._controller = controller = SharedController(
-            database=context.database,
-            cluster_id=self._cluster.cluster_id,
-            topic_policy=shared.topic_policy,
-            clock=runtime.clock,
-            rng=runtime.rng,
-            run_in_executor=runtime.executors.run_cpu,
-            tasks=context.tasks,
-        )
-        self._storage.log_dir_reporter.attach(self._storage.partitions, controller)
-        await controller.load()
-        self.membership.known_metadata_end = lambda: controller.image.end_offset
-        check_can_serve(self._storage.fs, controller.image, runtime.config)
+        runtime, context, controller = self._runtime, self.context, self._controller
+        await controller.load(self._cluster.cluster_id)
+        check_can_serve(self.storage.fs, controller.image, runtime.config)
         await shared.apply_configs()
         await log_differing_topic_defaults(
             context.database.metadata_connection, context.writer, runtime.static_resolver
         )
 
     async def _reset_cache(self) -> None:
-        storage = self._storage
+        storage = self.storage
         for log_dir in storage.logs.dirs:
             await storage.stall_monitor.run_startup_step(partial(reset_cache_dir, storage.fs, log_dir.path))
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
@@ -312,32 +358,14 @@ class ClusterMode:
         await self.remote_reader.start()
 
     async def _start_hosting(self, shared: SharedSteps) -> None:
-        runtime, storage, context, controller = self._runtime, self._storage, self.context, self._controller
-        self.leadership = LeadershipManager(
-            context,
-            controller,
-            self.membership,
-            is_balancing_enabled=runtime.static_resolver.get("auto.leader.rebalance.enable"),
-        )
-        self.host = PartitionHost(
-            context,
-            partitions=storage.partitions,
-            logs=storage.logs,
-            wal=self.wal,
-            offloader=self.offloader,
-            prepare_log=self.hydrator.prepare_log,
-            stop_maintenance=self._maintenance.stop_work_on,
-            refresh_metadata=controller.refresh,
-            remote_stats=self.remote_stats,
-        )
+        storage, context, controller = self.storage, self.context, self._controller
         self._is_hosting = True
-        self.cluster_monitor.host, self.cluster_monitor.leadership = self.host, self.leadership
         controller.subscribe(self.host.on_metadata_update)
-        controller.subscribe(self._forget_deleted_topics)
         shared.subscribe(lambda: controller.subscribe(self.leadership.on_metadata_update))
         registration = shared.build_registration(context.writer.id.to_bytes(16, "big"))
         await self.leadership.fail_over()
-        await controller.start(registration, storage.reconcile_logs)
+        storage.allow_file_eviction()
+        await controller.start(registration)
         for warning in find_endpoint_conflicts(controller.image, registration.broker_id, registration.endpoints):
             logger.warning("%s", warning)
         self.membership.listeners.append(lambda members: controller.on_metadata_end(members.metadata_end_offset))
@@ -347,10 +375,6 @@ class ClusterMode:
         self.hydrator.start()
         self.compaction_uploader.start()
         self.host.start()
-
-    def _forget_deleted_topics(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        for topic in delta.deleted_topics:
-            self.remote_stats.remove_topic(topic.name)
 
     async def _start_leadership(self) -> None:
         self.leadership.start()
@@ -389,8 +413,7 @@ class ClusterMode:
             await self.wal.close()
             await self.offloader.close()
             await self.host.close()
-        if hasattr(self, "_controller"):
-            await self._controller.close()
+        await self._controller.close()
         await self.context.tasks.close()
 
     async def _stop_tasks(self, shared: SharedSteps) -> None:

@@ -5,7 +5,6 @@ Each class creates and holds the components of one layer. It gets its dependenci
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 from collections.abc import Callable
@@ -18,22 +17,22 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.child import CleanerProcess
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
-from odradek.broker.background.dir_monitor import DiskStallMonitor, LogDirMonitor, LogDirReporter
+from odradek.broker.background.dir_monitor import DiskStallMonitor, LogDirMonitor
 from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.background.scrubber import LogScrubber
-from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE, Controller
+from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.initial_topics import parse_initial_topics
-from odradek.broker.metadata.loader import open_metadata_dir
+from odradek.broker.metadata.loader import build_topic_policy, open_metadata_dir
 from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.partition.delivery import DeliveryScheduler
-from odradek.broker.partition.manager import DirFailureCallback, PartitionManager
+from odradek.broker.partition.manager import DirFailureCallback, PartitionHosting, PartitionManager
 from odradek.broker.runtime.descriptors import DescriptorShortageHandler
 from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
@@ -45,13 +44,12 @@ from odradek.broker.runtime.limits import (
     max_open_segment_files,
 )
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.broker.security.credentials import ScramCredentials
 from odradek.broker.security.sasl_config import SaslListeners
-from odradek.broker.server.publishers import ClientQuotaPublisher
+from odradek.broker.server.publishers import ClientQuotaPublisher, accepts_replicas
 from odradek.config.builders import (
     build_alter_log_dirs_config,
     build_authorizer_config,
@@ -95,7 +93,8 @@ class RuntimeComponents:
     controller: Controller
     """Set when the metadata log is opened."""
 
-    def __init__(self, *, static_resolver: ConfigResolver) -> None:
+    def __init__(self, *, static_resolver: ConfigResolver, open_files_limit: int) -> None:
+        self.open_files_limit = open_files_limit
         self.static_resolver = static_resolver  # dynamic configs come from the metadata image
         self.config = build_broker_config(static_resolver)
         self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id)
@@ -125,21 +124,35 @@ class RuntimeComponents:
 
 
 class StorageComponents:
-    """The log directories, their logs and the hosted partitions."""
+    """The log directories, their logs and the hosted partitions.
+
+    Args:
+        runtime: The shared components.
+        create_hosting: Returns the mode's hosting of the given partitions and logs.
+        on_dir_failure: Called once per failed directory.
+        while_disk_blocked: Called repeatedly while a disk is stalled or completely full.
+        fails_stalled_dirs: Whether a directory goes offline when it has stalled for log.dir.failure.timeout.ms.
+    """
 
     metadata_dir: LogDir
     """Set by `lock_dirs`."""
 
     def __init__(
-        self, *, runtime: RuntimeComponents, open_files_limit: int, on_fatal_error: Callable[[str], None]
+        self,
+        *,
+        runtime: RuntimeComponents,
+        create_hosting: Callable[[PartitionManager, LogManager], PartitionHosting],
+        on_dir_failure: DirFailureCallback,
+        while_disk_blocked: Callable[[], None],
+        fails_stalled_dirs: bool = False,
     ) -> None:
         self._runtime = runtime
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         limits = runtime.limits
-        limits.descriptors.maximum = open_files_limit
-        limits.pinned_files.maximum = max_files = max_open_segment_files(open_files_limit)
+        limits.descriptors.maximum = runtime.open_files_limit
+        limits.pinned_files.maximum = max_files = max_open_segment_files(runtime.open_files_limit)
         open_files = OpenSegmentCache(max_files, current_thread_predicate(), limits.pinned_files)
         self._on_descriptor_shortage = DescriptorShortageHandler(open_files, limits.descriptors)
         posix = PosixFileSystem(self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files)
@@ -168,13 +181,6 @@ class StorageComponents:
             thread_count=log_manager_config.recovery_threads_per_data_dir,
             monotonic_ns=runtime.clock.monotonic_ns,
         )
-        self.log_dir_reporter = LogDirReporter(
-            self.logs,
-            lambda log_dir: log_dir is self.metadata_dir,
-            on_fatal_error,
-            log_manager_config.dir_failure_timeout_ms,
-        )
-        self.on_dir_failure: DirFailureCallback = self.log_dir_reporter.on_dir_failure
         self.background_io = DurabilityManager(runtime.executors, runtime.clock, page_cache, self.fs.drop_cached)
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
@@ -188,18 +194,36 @@ class StorageComponents:
             node_id=runtime.config.node_id,
             get_log_config=runtime.dynamic_config.log_config,
             now_ms=runtime.clock.now_ms,
-            on_dir_failure=lambda log_dir, failure: self.on_dir_failure(log_dir, failure),
+            on_dir_failure=on_dir_failure,
             background_io=self.background_io,
             delivery_scheduler=self.delivery_scheduler,
+            create_hosting=lambda partitions: create_hosting(partitions, self.logs),
         )
         self.log_dir_monitor = LogDirMonitor(
-            self.logs, self.log_dir_reporter, runtime.executors, log_manager_config.dir_min_free_bytes
+            self.logs, self.partitions, runtime.executors, log_manager_config.dir_min_free_bytes
         )
-        self.stall_monitor = DiskStallMonitor(self.logs, self.partitions, runtime.executors, log_manager_config)
-        self._creation_lock = asyncio.Lock()  # keeps an image from being published while postponed logs are created
+        self.stall_monitor = DiskStallMonitor(
+            self.logs,
+            self.partitions,
+            runtime.executors,
+            log_manager_config,
+            while_blocked=while_disk_blocked,
+            fails_stalled_dirs=fails_stalled_dirs,
+        )
+        self.topic_policy = build_topic_policy(
+            runtime.static_resolver,
+            runtime.config,
+            runtime.dynamic_config.resolver,
+            partial(accepts_replicas, runtime.dynamic_config, self.logs),
+        )
 
-    async def lock_dirs(self, configured_id: str | None) -> None:
-        """Lock the log and metadata directories and read the cluster id, for which `configured_id` is the default."""
+    async def lock_dirs(self, configured_id: str | None, *, is_cache: bool = False) -> None:
+        """Lock the log and metadata directories and read the cluster id.
+
+        Args:
+            configured_id: The cluster id for unformatted directories.
+            is_cache: Whether the directories are used as a cache. Otherwise one that holds a cache is rejected.
+        """
         config, stored = self._runtime.config, None
         with suppress(OSError, CorruptCheckpoint):  # reported when the directory is opened
             stored = read_meta_properties(self.fs, config.metadata_log_dir)
@@ -207,7 +231,7 @@ class StorageComponents:
         def open_dirs() -> str:
             self.stall_monitor.limit_waits()
             new_id = stored.cluster_id if stored else configured_id
-            return self.logs.open_dirs(config.node_id, new_id, is_clustered=config.is_clustered)
+            return self.logs.open_dirs(config.node_id, new_id, is_cache=is_cache)
 
         self.stall_monitor.watch_startup()
         self.cluster_id = await self.run_metadata_io(open_dirs)  # health probes get a response while a disk hangs
@@ -236,27 +260,9 @@ class StorageComponents:
         if self.metadata_dir.failure is not None:
             raise self.metadata_dir.failure
 
-    async def reconcile_logs(self, image: MetadataImage) -> None:
-        """Do the disk I/O for the first image, before it is published."""
-        await self.stall_monitor.run_startup_step(lambda: self.partitions.reconcile_logs(image))
+    def allow_file_eviction(self) -> None:
+        """Let a descriptor shortage close segment files. Call when startup no longer uses the logs in a thread."""
         self._on_descriptor_shortage.may_evict = True
-
-    async def create_new_logs(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Create the logs of new partitions, and apply a large change to the partitions, before it is published."""
-        async with self._creation_lock:
-            await self.partitions.create_new_logs(delta, image, self.run_metadata_io)
-            if _is_large_update(delta, len(self.partitions)):
-                await collect(self.partitions.update_in_steps(delta, image))
-
-    async def create_postponed_logs(self) -> None:
-        """Create the logs for which no disk was available."""
-        async with self._creation_lock:
-            await self.partitions.create_postponed_logs(self._runtime.image(), self.run_metadata_io)
-
-
-def _is_large_update(delta: MetadataDelta, hosted_count: int) -> bool:
-    count = len(delta.created_partitions) + len(delta.changed_partitions) + len(delta.deleted_partitions)
-    return count + (hosted_count if delta.changed_configs else 0) > MAX_INLINE_OPERATION_SIZE
 
 
 def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
@@ -341,7 +347,6 @@ class NetworkComponents:
         *,
         runtime: RuntimeComponents,
         storage: StorageComponents,
-        open_files_limit: int,
         remote_reader: RemoteLogReader | None,
     ) -> None:
         config = build_network_config(runtime.static_resolver)
@@ -380,7 +385,7 @@ class NetworkComponents:
             self.page_loader,
             rate_quotas=self.quotas.connections,
             resource_limits=runtime.limits,
-            first_reserved_fd=first_reserved_fd(open_files_limit),
+            first_reserved_fd=first_reserved_fd(runtime.open_files_limit),
             tls_acceptor=tls_acceptor,
         )
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from odradek.broker.api.admin.cluster import ClusterAdminApi
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
-from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
-from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
+from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi
+from odradek.broker.api.admin.partitions import ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
@@ -28,37 +27,31 @@ from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.share_fetch.routes import ShareFetchHandler, ShareFetchRoutes
 from odradek.broker.api.telemetry.handler import TelemetryApi
 from odradek.broker.api.telemetry.subscriptions import ClientMetricsManager
-from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
+from odradek.broker.api.transactions.admin import TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
 from odradek.broker.api.versions import ApiVersionsApi
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, protected_topics
 from odradek.broker.network.route import Route
 from odradek.broker.server.components import (
-    MaintenanceComponents,
     NetworkComponents,
     RuntimeComponents,
-    StorageComponents,
 )
 from odradek.broker.server.coordinators import CoordinatorComponents
+from odradek.broker.server.mode import BrokerMode
 from odradek.config.builders import build_group_coordinator_config
 from odradek.config.describe import describe_topic
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import monotonic_ms
 
-if TYPE_CHECKING:
-    from odradek.broker.remote.reader import RemoteLogReader
-
 
 def build_routes(
     *,
     runtime: RuntimeComponents,
-    storage: StorageComponents,
-    maintenance: MaintenanceComponents,
+    mode: BrokerMode,
     network: NetworkComponents,
     coordinators: CoordinatorComponents,
-    remote_reader: RemoteLogReader | None,
 ) -> tuple[dict[ApiKey, Route], FetchApi, ShareFetchRoutes]:
     """Create all API handlers.
 
@@ -66,6 +59,7 @@ def build_routes(
         The routes by API key, and the Fetch and ShareFetch handlers, which the caller must stop at shutdown.
     """
     config, controller, image, executors = runtime.config, runtime.controller, runtime.image, runtime.executors
+    storage, remote_reader = mode.storage, mode.remote_reader
     partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
     now_ms = partial(monotonic_ms, runtime.clock)
     subscriptions = ClientMetricsManager(now_ms, runtime.rng.random_bytes, network.client_metrics.remove)
@@ -83,27 +77,18 @@ def build_routes(
         partial(_create_share_fetch_api, runtime, network, coordinators, fetch, list_offsets)
     )
     internal_topics = INTERNAL_TOPICS | protected_topics(config)
-    produce = ProduceApi(
-        partitions, image, LeaderHints(image), executors, coordinators.verifier, internal_topics, runtime.clock
+    create_produce_api = partial(
+        ProduceApi,
+        partitions,
+        image,
+        LeaderHints(image),
+        executors,
+        coordinators.verifier,
+        internal_topics,
+        runtime.clock,
     )
-    checkpoint, marker_appender = maintenance.checkpoints.checkpoint_log_start_offsets, coordinators.marker_appender
-    write_handlers: tuple[object, ...]
-    if config.is_clustered:
-        from odradek.broker.api import clustered
-
-        write_handlers = (
-            clustered.ClusteredProduceApi(produce, partitions, image),
-            clustered.ClusteredDeleteRecordsApi(partitions, checkpoint, internal_topics),
-            clustered.ClusteredPartitionTransactionsApi(partitions, marker_appender, image, config.node_id),
-        )
-    else:
-        write_handlers = (
-            produce,
-            DeleteRecordsApi(partitions, checkpoint, internal_topics),
-            PartitionTransactionsApi(partitions, marker_appender),
-        )
     handlers = (
-        *write_handlers,
+        *mode.create_write_handlers(create_produce_api, coordinators.marker_appender, internal_topics),
         fetch,
         list_offsets,
         share_fetch,
@@ -120,7 +105,6 @@ def build_routes(
         ClientQuotasApi(controller, image),
         TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
         DescribeLogDirsApi(storage.logs, executors.run_io),
-        AlterLogDirsApi(maintenance.log_dir_moves.alter),
         InitProducerIdApi(coordinators.producer_ids, transactions),
         TransactionsApi(transactions, groups, image),
         TransactionAdminApi(transactions),

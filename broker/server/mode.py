@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
-from odradek.broker.metadata.controller.topics import TopicControlContext
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.lifecycle import LifecycleStep
-from odradek.broker.server.components import NetworkComponents
+from odradek.broker.server.components import MaintenanceComponents, NetworkComponents, StorageComponents
 
 if TYPE_CHECKING:
     from odradek.broker.cluster.peers.client import PeerClient
@@ -40,7 +41,6 @@ class SharedSteps(NamedTuple):
     Attributes:
         close_logs: Closes the logs and unlocks the log directories.
         ports: Binds the listeners.
-        topic_policy: For the controller that the mode creates.
         apply_configs: Checks and applies the dynamic configs, once the metadata is loaded.
         subscribe: Subscribes the publishers that follow the partitions' own. The argument subscribes further ones,
             before the coordinators.
@@ -51,7 +51,6 @@ class SharedSteps(NamedTuple):
 
     close_logs: Callable[[], Awaitable[None]]
     ports: LifecycleStep
-    topic_policy: TopicControlContext
     apply_configs: Callable[[], Awaitable[None]]
     subscribe: Callable[[Callable[[], None]], None]
     build_registration: Callable[[bytes], BrokerRegistration]
@@ -60,7 +59,10 @@ class SharedSteps(NamedTuple):
 
 
 class BrokerMode(Protocol):
-    """Provides the metadata and the partitions."""
+    """Provides the metadata and the partitions, and selects every implementation that depends on the mode."""
+
+    storage: StorageComponents
+    maintenance: MaintenanceComponents
 
     @property
     def remote_reader(self) -> RemoteLogReader | None:
@@ -79,6 +81,20 @@ class BrokerMode(Protocol):
 
     async def create_peer_client(self, network: NetworkComponents) -> PeerClient | None:
         """Return the coordinators' client for other brokers, if there can be any. The mode closes it."""
+
+    def create_write_handlers(
+        self,
+        create_produce_api: Callable[..., ProduceApi],
+        marker_appender: LocalMarkerAppender,
+        internal_topics: frozenset[str],
+    ) -> Sequence[object]:
+        """Return the handlers of Produce, DeleteRecords, WriteTxnMarkers and AlterReplicaLogDirs.
+
+        Args:
+            create_produce_api: Takes the optional arguments of ProduceApi.
+            marker_appender: Appends transaction markers.
+            internal_topics: The topics whose records clients may not delete.
+        """
 
     def start_background(self) -> None:
         """Start the mode's own background work, after log maintenance."""

@@ -38,6 +38,12 @@ logger = logging.getLogger(__name__)
 IDLE_EXPIRY_INTERVAL_MS = 60_000
 
 
+def accepts_replicas(dynamic_config: DynamicBrokerConfig, logs: LogManager, image: MetadataImage) -> bool:
+    """Return whether an online log directory can take new replicas, i.e. is not in the image's `cordoned.log.dirs`."""
+    cordoned = cordoned_log_dirs(dynamic_config.resolver(image))
+    return any(log_dir.path not in cordoned for log_dir in logs.online_dirs())
+
+
 class ClientQuotaPublisher:
     """Applies the quotas in the metadata image to the client and connection rate limiters."""
 
@@ -120,11 +126,6 @@ class DynamicConfigPublisher:
         self._logs.set_producer_id_expiration_ms(resolver.get("producer.id.expiration.ms"))
         self._recovery.thread_count = build_log_manager_config(resolver).recovery_threads_per_data_dir
         self._warn_about_delivery_conflicts(image, resolver)
-
-    def accepts_replicas(self, image: MetadataImage) -> bool:
-        """Return whether an online log directory can take new replicas, i.e. is not in `cordoned.log.dirs`."""
-        cordoned = cordoned_log_dirs(self._dynamic_config.resolver(image))
-        return any(log_dir.path not in cordoned for log_dir in self._logs.online_dirs())
 
     def _warn_about_delivery_conflicts(self, image: MetadataImage, resolver: ConfigResolver) -> None:
         """Warn about `delivery.mode=scheduled` topics that inherit an incompatible broker config.

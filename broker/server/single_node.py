@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from odradek.broker.api.admin.log_dirs import AlterLogDirsApi
+from odradek.broker.api.admin.partitions import DeleteRecordsApi
+from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.transactions.admin import PartitionTransactionsApi
+from odradek.broker.background.dir_monitor import LogDirReporter
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, build_snapshot_policy, open_metadata_log
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.single_node import SingleNodeHosting
+from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.components import (
@@ -18,6 +27,7 @@ from odradek.broker.server.components import (
 )
 from odradek.broker.server.mode import SharedSteps, ShutdownControl
 from odradek.protocol.uuids import random_uuid
+from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 
 if TYPE_CHECKING:
@@ -34,18 +44,21 @@ class SingleNodeMode:
     """
 
     _controller: QuorumController
+    _dir_reporter: LogDirReporter
+    """Like the controller, it is created when the metadata log is opened."""
 
     def __init__(
-        self,
-        *,
-        runtime: RuntimeComponents,
-        storage: StorageComponents,
-        maintenance: MaintenanceComponents,
-        shutdown: ShutdownControl,
+        self, *, runtime: RuntimeComponents, shutdown: ShutdownControl, while_disk_blocked: Callable[[], None]
     ) -> None:
         self._runtime = runtime
-        self._storage = storage
         self._shutdown = shutdown
+        self.storage = storage = StorageComponents(
+            runtime=runtime,
+            create_hosting=self._create_hosting,
+            on_dir_failure=lambda log_dir, failure: self._dir_reporter.on_dir_failure(log_dir, failure),
+            while_disk_blocked=while_disk_blocked,
+        )
+        self.maintenance = maintenance = MaintenanceComponents(runtime=runtime, storage=storage)
         self._remote: RemoteComponents | None = None
         if runtime.config.is_tiering_enabled:
             from odradek.broker.server import remote
@@ -55,21 +68,27 @@ class SingleNodeMode:
         self.cluster_monitor = None
         self.remote_monitor = None if self._remote is None else self._remote.monitor
 
+    def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> SingleNodeHosting:
+        self._hosting = SingleNodeHosting(partitions, logs=logs, node_id=self._runtime.config.node_id)
+        return self._hosting
+
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """See `BrokerMode`."""
         return (
             # 1. Lock the directories before reading from them.
             LifecycleStep(
-                "log directories", partial(self._storage.lock_dirs, self._runtime.config.cluster_id), shared.close_logs
+                "log directories", partial(self.storage.lock_dirs, self._runtime.config.cluster_id), shared.close_logs
             ),
             # 2. Fail on a port conflict before a potentially long recovery.
             shared.ports,
             # 3. Load the metadata before the partition logs, which need their topic configs.
             LifecycleStep("metadata log", partial(self._load_metadata, shared), self._close_metadata),
             # 4. Recover the logs before becoming their leader.
-            LifecycleStep("log recovery", self._storage.load_logs, noop),
+            LifecycleStep("log recovery", self.storage.load_logs, noop),
             # 5. Publish the metadata image, which defines the partitions and their leaders.
-            LifecycleStep("cluster metadata", partial(self._start_controller, shared), shared.stop_tasks),
+            LifecycleStep(
+                "cluster metadata", partial(self._start_controller, shared), partial(self._stop_tasks, shared)
+            ),
             # 6. Load the catalog before any client or retention check sees a tiered log without its remote segments.
             *([] if self._remote is None else self._remote_steps(self._remote)),
             *shared.services,
@@ -84,11 +103,25 @@ class SingleNodeMode:
     async def create_peer_client(self, network: NetworkComponents) -> None:
         """Return None, because there are no other brokers."""
 
+    def create_write_handlers(
+        self,
+        create_produce_api: Callable[..., ProduceApi],
+        marker_appender: LocalMarkerAppender,
+        internal_topics: frozenset[str],
+    ) -> Sequence[object]:
+        """See `BrokerMode`."""
+        partitions, maintenance = self.storage.partitions, self.maintenance
+        return (
+            create_produce_api(),
+            DeleteRecordsApi(partitions, maintenance.checkpoints.checkpoint_log_start_offsets, internal_topics),
+            PartitionTransactionsApi(partitions, marker_appender),
+            AlterLogDirsApi(maintenance.log_dir_moves.alter),
+        )
+
     def start_background(self) -> None:
         """See `BrokerMode`."""
-        self._runtime.scheduler.schedule_periodic(
-            "postponed logs", LOG_CREATION_RETRY_MS, self._storage.create_postponed_logs
-        )
+        create_logs = partial(self._hosting.create_postponed_logs, self._runtime.image, self.storage.run_metadata_io)
+        self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, create_logs)
         if self._remote is not None:
             self._remote.start()
 
@@ -102,7 +135,7 @@ class SingleNodeMode:
         return ""
 
     async def _load_metadata(self, shared: SharedSteps) -> None:
-        runtime, storage = self._runtime, self._storage
+        runtime, storage = self._runtime, self.storage
         open_log = partial(
             open_metadata_log,
             fs=storage.fs,
@@ -117,14 +150,22 @@ class SingleNodeMode:
         )
         runtime.controller = self._controller = QuorumController(
             log=await storage.stall_monitor.run_startup_step(open_log),
-            topic_policy=shared.topic_policy,
+            topic_policy=storage.topic_policy,
             snapshot_policy=build_snapshot_policy(runtime.config),
             clock=runtime.clock,
             rng=runtime.rng,
             run_in_executor=storage.run_metadata_io,
             tasks=TaskOwner("controller", self._on_metadata_failure),
+            can_snapshot=lambda: self._remote is None or self._remote.can_snapshot(self._controller),
         )
-        storage.log_dir_reporter.attach(storage.partitions, runtime.controller)
+        self._dir_reporter = LogDirReporter(
+            logs=storage.logs,
+            hosting=self._hosting,
+            controller=self._controller,
+            is_metadata_dir=lambda log_dir: log_dir is storage.metadata_dir,
+            on_fatal_error=self._shutdown.fail,
+            timeout_ms=runtime.static_resolver.get("log.dir.failure.timeout.ms"),
+        )
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         try:
             self._controller.load()
@@ -137,33 +178,42 @@ class SingleNodeMode:
     def _on_metadata_failure(self, failure: BaseException) -> None:
         """Shut down, because without its metadata log the broker could only serve stale metadata."""
         if isinstance(failure, StorageFailure):
-            self._storage.log_dir_reporter.fail_log_dir(self._storage.metadata_dir, failure)
+            self.storage.partitions.handle_log_dir_failure(self.storage.metadata_dir, failure)
         self._shutdown.fail(f"the cluster metadata failed: {failure}")
 
     async def _close_metadata(self) -> None:
-        was_online = self._storage.metadata_dir.is_online
+        was_online = self.storage.metadata_dir.is_online
         try:
             await self._runtime.controller.close()
         except StorageFailure as failure:
-            self._storage.metadata_dir.fail(failure)  # prevents a clean shutdown marker for a log that was not closed
+            self.storage.metadata_dir.fail(failure)  # prevents a clean shutdown marker for a log that was not closed
             if was_online:
                 raise
 
     async def _start_controller(self, shared: SharedSteps) -> None:
-        runtime, storage = self._runtime, self._storage
-        runtime.controller.subscribe(storage.partitions.on_metadata_update, storage.create_new_logs)
+        runtime, storage = self._runtime, self.storage
+        prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_metadata_io)
+        runtime.controller.subscribe(self._hosting.on_metadata_update, prepare_update)
         shared.subscribe(self._subscribe_services)
         await self._controller.start(
             shared.build_registration(random_uuid(runtime.rng.random_bytes)),
-            storage.partitions.startup_assignments(runtime.image()),
-            storage.reconcile_logs,
+            self._hosting.startup_assignments(runtime.image()),
+            self._reconcile_logs,
         )
         storage.partitions.log_offline_partitions()
         storage.stall_monitor.start()
 
+    async def _reconcile_logs(self, image: MetadataImage) -> None:
+        """Do the disk I/O for the first image, before it is published."""
+        await self.storage.stall_monitor.run_startup_step(partial(self._hosting.reconcile_logs, image))
+        self.storage.allow_file_eviction()
+
+    async def _stop_tasks(self, shared: SharedSteps) -> None:
+        await self._dir_reporter.close()
+        await shared.stop_tasks()
+
     def _subscribe_services(self) -> None:
         controller = self._controller
-        controller.subscribe(self._storage.log_dir_reporter.on_metadata_update)
+        controller.subscribe(self._dir_reporter.on_metadata_update)
         if self._remote is not None:
             controller.subscribe(self._remote.on_metadata_update, self._remote.before_metadata_update)
-            controller.can_snapshot = partial(self._remote.can_snapshot, controller)

@@ -62,6 +62,7 @@ MODULES = (
     "odradek.broker.partition.manager",
     "odradek.broker.partition.partition",
     "odradek.broker.partition.purgatory",
+    "odradek.broker.partition.single_node",
     "odradek.broker.quota.rates",
     "odradek.broker.runtime.instruments",
     "odradek.broker.runtime.tasks",

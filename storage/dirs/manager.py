@@ -158,13 +158,13 @@ class LogManager:
 
     # --- startup ---
 
-    def open_dirs(self, node_id: int, new_cluster_id: str | None = None, *, is_clustered: bool = False) -> str:
+    def open_dirs(self, node_id: int, new_cluster_id: str | None = None, *, is_cache: bool = False) -> str:
         """Create, lock and validate the log directories. On failure all locks are released.
 
         Args:
             node_id: ID of this broker, which must match `meta.properties`.
             new_cluster_id: Cluster ID to use if all directories are unformatted; None generates one.
-            is_clustered: Whether a directory may be the cache of a cluster.
+            is_cache: Whether the directories are used as a cache.
 
         Returns:
             The cluster ID.
@@ -188,7 +188,7 @@ class LogManager:
                 list(self.online_dirs()),
                 node_id=node_id,
                 new_cluster_id=new_cluster_id,
-                is_clustered=is_clustered,
+                is_cache=is_cache,
             )
         except StorageError:
             self.release_locks()

@@ -61,7 +61,7 @@ def resolve_meta_properties(
     *,
     node_id: int,
     new_cluster_id: str | None,
-    is_clustered: bool = False,
+    is_cache: bool = False,
 ) -> str:
     """Validate the directories' `meta.properties` and assign missing IDs in memory. Blocks on disk I/O.
 
@@ -71,19 +71,19 @@ def resolve_meta_properties(
         dirs: The directories, whose `meta.properties` have been read.
         node_id: This broker's node.id.
         new_cluster_id: The ID to use if all directories are unformatted, or None for a random one.
-        is_clustered: Whether the broker runs in cluster mode, where the directories are only a cache.
+        is_cache: Whether the directories are used as a cache.
 
     Returns:
         The cluster ID.
 
     Raises:
         InconsistentDirs: A cluster or node ID does not match, a directory ID is reserved or duplicated, or a
-            directory is a cluster's cache although `is_clustered` is false.
+            directory is a cluster's cache although `is_cache` is false.
     """
     cluster_id = None
     directory_ids = set()
     for log_dir in dirs:
-        if log_dir.is_cluster_cache and not is_clustered:
+        if log_dir.is_cluster_cache and not is_cache:
             raise InconsistentDirs(
                 f"log directory {log_dir.path} is the cache of a cluster, not its data; set "
                 "odradek.cluster.postgres.url, or set log.dirs to another directory"

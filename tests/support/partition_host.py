@@ -27,6 +27,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.single_node import SingleNodeHosting
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.config.views import ListenerConfig, LogConfig
@@ -189,10 +190,15 @@ class PartitionHost:
             on_dir_failure=lambda failed_dir, _: self.failed_dirs.append(failed_dir.path),
             background_io=self.disk or self.recording_disk,
             delivery_scheduler=self.delivery_scheduler,
+            create_hosting=self._create_hosting,
         )
         self.current_image = MetadataImage(
             "cluster", brokers={node: broker_image(node) for node in (NODE_ID, OTHER_ID)}
         )
+
+    def _create_hosting(self, partitions: PartitionManager) -> SingleNodeHosting:
+        self.hosting = SingleNodeHosting(partitions, logs=self.logs, node_id=NODE_ID)
+        return self.hosting
 
     def _config_for(self, topic: str, image: MetadataImage) -> LogConfig:
         return self.configs.get(topic, self.default_config)
@@ -277,7 +283,7 @@ class PartitionHost:
             topics_by_id={topic.topic_id: topic for topic in topics.values()},
             brokers=self.current_image.brokers,
         )
-        self.manager.on_metadata_update(delta, self.current_image)
+        self.hosting.on_metadata_update(delta, self.current_image)
 
     def log_path(self, name: str, partition: int = 0) -> Path:
         """Return the directory of a partition's log."""

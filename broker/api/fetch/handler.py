@@ -306,7 +306,7 @@ class DelayedFetch(DelayedOperation):
             self.cancel()
             return FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
         reader, unread = self._reader, self._unread
-        reader.has_lease = self._api.partitions.has_lease()
+        reader.has_lease = self._api.partitions.hosting.has_lease()
         deadline_ns = monotonic_ns() + TIME_SLICE_NS
         while unread:
             for _ in range(min(len(unread), READS_PER_CLOCK_CHECK)):

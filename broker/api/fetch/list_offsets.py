@@ -127,7 +127,7 @@ class ListOffsetsApi:
         if timeout_ms <= 0:
             timeout_ms = DEFAULT_TIMEOUT_MS if reader is None else reader.config().list_offsets_timeout_ms
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
-        await self._partitions.wait_until_all_open(occurrences, timeout_ms)
+        await self._partitions.hosting.wait_until_open(occurrences, timeout_ms)
         topics, time_slice = [], TimeSlice()
         remote_lookups: list[Callable[[], Awaitable[None]]] = []
 
@@ -265,7 +265,7 @@ class ListOffsetsApi:
     ) -> OffsetForLeaderEpochResponse:
         """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
         requested = ((topic.topic, entry.partition) for topic in request.topics for entry in topic.partitions)
-        await self._partitions.wait_until_all_open(requested, 0)
+        await self._partitions.hosting.wait_until_open(requested, 0)
         is_broker = context.is_authorized(CLUSTER_ACTION, audit=False)
 
         def describe(topic: OffsetForLeaderTopic) -> OffsetForLeaderTopicResult:

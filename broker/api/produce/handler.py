@@ -149,8 +149,6 @@ class ProduceApi:
         verifier: Asks the transaction coordinator whether a partition is part of a producer's transaction.
         internal_topics: Topics that ordinary clients may not write to.
         clock: Time source for timestamp validation and time slices.
-
-    Attributes:
         on_rejected: Called with a batch that was not appended, its records and the reason. Returns the error to report.
     """
 
@@ -163,6 +161,7 @@ class ProduceApi:
         verifier: TransactionVerifier,
         internal_topics: frozenset[str],
         clock: Clock,
+        on_rejected: Callable[[ProduceBatch, memoryview | None, Exception], Exception] | None = None,
     ) -> None:
         self._partitions = partitions
         self._image = image
@@ -174,7 +173,7 @@ class ProduceApi:
         self._monotonic_ns = clock.monotonic_ns
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
-        self.on_rejected: Callable[[ProduceBatch, memoryview | None, Exception], Exception] = _keep_error
+        self._on_rejected = on_rejected or _keep_error
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.
@@ -340,7 +339,7 @@ class ProduceApi:
                     if is_internal:
                         appends[-1].is_for_coordinator = batch.topic_name in INTERNAL_TOPICS
             except (PartitionError, StorageError) as failure:
-                self._reject_batch(call, context, batch, self.on_rejected(batch, records, failure))
+                self._reject_batch(call, context, batch, self._on_rejected(batch, records, failure))
         return appends
 
     def _plan_verification(self, progress: _Progress) -> None:
@@ -426,7 +425,7 @@ class ProduceApi:
                 raise UnknownPartition(f"Topic {batch.topic_name} was deleted.")
             if isinstance(validation, StorageError):
                 partition.ensure_leader()
-                self._reject_batch(call, context, batch, self.on_rejected(batch, append.records, validation))
+                self._reject_batch(call, context, batch, self._on_rejected(batch, append.records, validation))
                 return
             if append.guard is None:
                 result = partition.append(append.records, acks=call.acks, validated=validation)
@@ -434,7 +433,7 @@ class ProduceApi:
                 with partition.log.transactions.use_guard(append.guard):
                     result = partition.append(append.records, acks=call.acks, validated=validation)
         except (PartitionError, StorageError) as failure:
-            self._reject_batch(call, context, batch, self.on_rejected(batch, append.records, failure))
+            self._reject_batch(call, context, batch, self._on_rejected(batch, append.records, failure))
             return
         batch.base_offset = result.base_offset
         batch.log_append_time_ms = result.log_append_time_ms

@@ -25,7 +25,6 @@ from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.partition.errors import (
     FutureLogNameTooLong,
     LogDirCordoned,
-    LogDirMoveUnsupported,
     LogDirNotFound,
     LogDirOffline,
     NotLeader,
@@ -205,7 +204,6 @@ class AlterLogDirsManager:
 
         Raises:
             FutureLogNameTooLong: The future log's directory name would be too long.
-            LogDirMoveUnsupported: The broker is a member of a cluster.
             LogDirNotFound: `path` is not in `log.dirs`.
             LogDirOffline: The destination, or a directory that may hold a future log, is offline.
             LogDirCordoned: The destination is cordoned.
@@ -214,8 +212,6 @@ class AlterLogDirsManager:
             ReplicaNotAvailable: The partition has no replica on this broker.
             StorageFailure: The future log could not be created.
         """
-        if self._partitions.ownership is not None:
-            raise LogDirMoveUnsupported("The logs of a cluster member are a cache and cannot be moved.")
         async with self._partition_locks.setdefault(tp, asyncio.Lock()):
             log_dir = self._resolve_destination(tp, path)
             self._find_partition(tp)

@@ -52,8 +52,6 @@ MAX_BACKOFF_S: Final = 5.0
 class OffloadableWal(Protocol):
     """The part of WriteAheadLog that offloads use."""
 
-    on_offload_due: Callable[[], None]
-
     @property
     def committed_sequence(self) -> int:
         """The sequence of the last committed row."""
@@ -91,17 +89,22 @@ class Offloader:
 
     Args:
         context: The shared state. A partition may enter `owned` only after its replay has completed.
-        wal: This writer's WAL. Its `on_offload_due` is set.
+        wal: This writer's WAL. Its `on_offload_due` must call `request`.
+        delete_old_segments: Applies local retention to a partition after its offload.
 
     Attributes:
-        delete_old_segments: Applies local retention to a partition after its offload, if set.
         duration_seconds: The duration of each committed round.
         failure_count: Rounds that failed and were retried.
         uploaded_bytes: The size of the registered packs.
         last_error: Why the latest round failed, or None if it succeeded.
     """
 
-    def __init__(self, context: ClusterContext, wal: OffloadableWal) -> None:
+    def __init__(
+        self,
+        context: ClusterContext,
+        wal: OffloadableWal,
+        delete_old_segments: Callable[[Partition], Awaitable[object]],
+    ) -> None:
         self._context = context
         self._wal = wal
         self._is_due = asyncio.Event()
@@ -113,12 +116,11 @@ class Offloader:
         self._completed_s = time.monotonic()
         self._evictable: set[Partition] = set()
         self._has_evictable = asyncio.Event()
-        self.delete_old_segments: Callable[[Partition], Awaitable[object]] | None = None
+        self._delete_old_segments = delete_old_segments
         self.duration_seconds = Histogram()
         self.failure_count = 0
         self.uploaded_bytes = 0
         self.last_error: str | None = None
-        wal.on_offload_due = self.request
 
     @property
     def age_s(self) -> float:
@@ -179,8 +181,8 @@ class Offloader:
         while True:
             await self._has_evictable.wait()
             self._has_evictable.clear()
-            while self._evictable and self.delete_old_segments is not None:
-                await self.delete_old_segments(self._evictable.pop())
+            while self._evictable:
+                await self._delete_old_segments(self._evictable.pop())
                 if time_slice.step():
                     await asyncio.sleep(0)
             self._evictable.clear()

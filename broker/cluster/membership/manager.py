@@ -70,16 +70,22 @@ class MembershipManager:
         database: PostgreSQL, with the writer to register.
         session_timeout_ms: The value of odradek.cluster.session.timeout.ms.
         tasks: Owns the heartbeat task, which ends when the writer fails.
+        known_metadata_end: Returns the end offset of the metadata that this broker has read.
 
     Attributes:
         current: The result of the latest heartbeat.
         listeners: Called after each heartbeat.
-        known_metadata_end: Returns the end offset of the metadata that this broker has read.
         fenced_count: The number of writers that this broker has fenced.
         lease_expiry_count: The number of times that the lease has expired and returned.
     """
 
-    def __init__(self, database: ClusterDatabase, session_timeout_ms: int, tasks: TaskOwner) -> None:
+    def __init__(
+        self,
+        database: ClusterDatabase,
+        session_timeout_ms: int,
+        tasks: TaskOwner,
+        known_metadata_end: Callable[[], int],
+    ) -> None:
         self._database = database
         self._writer = database.writer
         self._session_timeout_ms = session_timeout_ms
@@ -92,7 +98,7 @@ class MembershipManager:
         self._may_be_live = False
         self.current = Membership((), 0)
         self.listeners: list[Callable[[Membership], None]] = []
-        self.known_metadata_end: Callable[[], int] = lambda: 0
+        self._known_metadata_end = known_metadata_end
         self.fenced_count = 0
         self.lease_expiry_count = 0
 
@@ -146,7 +152,7 @@ class MembershipManager:
     async def _send_heartbeat(self) -> bool:
         """Make one attempt, and return whether it has succeeded."""
         writer = self._writer
-        known_end = max(self.known_metadata_end(), self.current.metadata_end_offset)
+        known_end = max(self._known_metadata_end(), self.current.metadata_end_offset)
         sent_s = lease_clock_s()
         try:
             membership = await self._database.heartbeat(self._timeout_s)

@@ -127,10 +127,10 @@ class WriteAheadLog:
 
     Args:
         context: The cluster components.
+        on_offload_due: Called when the WAL has grown enough for an offload, and then not until after `on_trimmed`.
 
     Attributes:
         committed_sequence: The number of the latest committed row, or 0.
-        on_offload_due: Called when the WAL has grown enough for an offload, and then not until after `on_trimmed`.
         capacity: The size of the WAL and its limits.
         commit_seconds: The duration of commits, including retries.
         upload_seconds: The duration of successful uploads.
@@ -139,7 +139,7 @@ class WriteAheadLog:
         failed_upload_count: The number of objects whose entries fell back to inline.
     """
 
-    def __init__(self, context: ClusterContext) -> None:
+    def __init__(self, context: ClusterContext, on_offload_due: Callable[[], None]) -> None:
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._budget = InlineBudget(context.config.inline_bytes_per_second)
@@ -153,7 +153,7 @@ class WriteAheadLog:
         self._is_offload_requested = False
         self._is_closed = False
         self.committed_sequence = 0
-        self.on_offload_due: Callable[[], None] = lambda: None
+        self._on_offload_due = on_offload_due
         self.capacity = WalCapacity(context.config.offload_bytes)
         self.commit_seconds = Histogram()
         self.upload_seconds = Histogram()
@@ -434,7 +434,7 @@ class WriteAheadLog:
     def _request_offload_if_due(self) -> None:
         if self.capacity.is_offload_due and not self._is_offload_requested:
             self._is_offload_requested = True
-            self.on_offload_due()
+            self._on_offload_due()
 
     def _stop(self) -> None:
         self._is_closed = True

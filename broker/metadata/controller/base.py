@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from types import NoneType
 from typing import TypeVar
@@ -51,7 +51,6 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
-from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -132,24 +131,12 @@ class Controller(ABC):
         """Start a snapshot in the background if one is due."""
 
     @abstractmethod
-    def fail(self, failure: StorageFailure) -> None:
-        """Stop writing and fail all pending operations, because `failure` took the metadata directory offline."""
-
-    @abstractmethod
     async def close(self) -> None:
         """Stop the controller. Later operations raise ControllerClosed."""
 
     @abstractmethod
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
         """Report the log directories of this broker's replicas."""
-
-    @abstractmethod
-    async def handle_directories_offline(self, offline: Collection[bytes], assignments: DirectoryAssignments) -> None:
-        """Report the ids of failed log directories, and the actual directory of every local partition."""
-
-    @abstractmethod
-    async def cordon_directories(self, cordoned: Collection[bytes]) -> None:
-        """Report the ids of all log directories that accept no new replicas."""
 
     def subscribe(self, publisher: MetadataPublisher, pre_publish_hook: PrePublishHook | None = None) -> None:
         """Register a publisher. Must be called before `start`, which publishes the initial image.

@@ -110,6 +110,8 @@ class QuorumController(Controller):
         rng: Generates topic ids.
         run_in_executor: Runs blocking metadata log I/O.
         tasks: Owns the background tasks and receives their failures.
+        can_snapshot: Returns False while a subscriber needs the next startup to replay the records since the latest
+            snapshot.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class QuorumController(Controller):
         rng: Rng,
         run_in_executor: RunInExecutor,
         tasks: TaskOwner,
+        can_snapshot: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__(topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks)
         self._log = log
@@ -136,8 +139,7 @@ class QuorumController(Controller):
         # Set while a snapshot is being written. Stays set after a failure, which prevents retries.
         self._snapshot_task: asyncio.Task[None] | None = None
         self._last_snapshot_ns = clock.monotonic_ns()
-        # Returns False while a subscriber needs the next startup to replay the records since the latest snapshot.
-        self.can_snapshot: Callable[[], bool] = lambda: True
+        self._can_snapshot = can_snapshot
         # Set while old snapshots are being deleted.
         self._retention_task: asyncio.Task[None] | None = None
         # Held from planning to appending, so that the pending image cannot change in between.
@@ -382,7 +384,7 @@ class QuorumController(Controller):
         return end_offset
 
     def _maybe_snapshot(self) -> None:
-        if self._snapshot_task is None and self._is_snapshot_due() and self.can_snapshot():
+        if self._snapshot_task is None and self._is_snapshot_due() and self._can_snapshot():
             self._snapshot_task = self._tasks.spawn("snapshot", self._write_snapshot(self.image))
 
     def _is_snapshot_due(self) -> bool:

@@ -144,18 +144,15 @@ offloads.histogram(
 
 # --- partitions ---
 
-partitions = METRICS.table(
-    ("state",), lambda cluster: () if cluster.host is None else label_items(cluster.host.count_by_state().items())
-)
+partitions = METRICS.table(("state",), lambda cluster: label_items(cluster.host.count_by_state().items()))
 partitions.gauge(
     "odradek_cluster_partitions", "Partitions of this broker by state: opening, serving, offline or releasing"
 )
 
 
 def _list_open_times(cluster: ClusterMonitor) -> Rows[Histogram]:
-    if cluster.host is not None:
-        yield ("failover",), cluster.host.failover_seconds
-        yield ("planned",), cluster.host.open_seconds
+    yield ("failover",), cluster.host.failover_seconds
+    yield ("planned",), cluster.host.open_seconds
 
 
 open_times = METRICS.table(("cause",), _list_open_times)
@@ -166,9 +163,8 @@ open_times.histogram(
 
 
 def _count_leadership_changes(cluster: ClusterMonitor) -> Rows[int]:
-    if cluster.leadership is not None:
-        yield ("failover",), cluster.leadership.failover_change_count
-        yield ("balance",), cluster.leadership.balance_change_count
+    yield ("failover",), cluster.leadership.failover_change_count
+    yield ("balance",), cluster.leadership.balance_change_count
 
 
 leadership_changes = METRICS.table(("cause",), _count_leadership_changes)

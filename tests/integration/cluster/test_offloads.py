@@ -85,8 +85,8 @@ class Node:
             tasks=TaskOwner("test", self.failures.append),
             image=self.host.image,
         )
-        self.wal = WriteAheadLog(self.context)
-        self.offloader = Offloader(self.context, self.wal)
+        self.wal = WriteAheadLog(self.context, lambda: self.offloader.request())
+        self.offloader: Offloader = Offloader(self.context, self.wal, lambda partition: asyncio.sleep(0))
         tiered = TieredHost(self.host)
         tiered.store.get_range = self.store.get_range
         self.reader = tiered.reader

@@ -61,7 +61,6 @@ class Nodes:
         tasks = TaskOwner("test", self.failures.append)
         controller = SharedController(
             database=database,
-            cluster_id="cluster",
             topic_policy=TopicControlContext(config, GroupCoordinatorConfig(), lambda _: resolver),
             clock=SystemClock(),
             rng=SystemRng(),
@@ -73,7 +72,7 @@ class Nodes:
         await ensure_schema(database.catalog_connection, "cluster")
         await database.register(6_000)
         database.heartbeat_connection.close()
-        await controller.load()
+        await controller.load("cluster")
         controller.subscribe(lambda delta, image: node.updates.append((delta, image)))
         await controller.start(BrokerRegistration(node_id, database.writer.id.to_bytes(16), (), None, (b"d" * 16,)))
         await controller.catch_up()

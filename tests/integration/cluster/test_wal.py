@@ -89,7 +89,10 @@ class Leader:
         self.context = ClusterContext(
             config, self.writer, self.database, self.store, self.host.executors, tasks, self.host.image
         )
-        self.wal = WriteAheadLog(self.context)
+        self.offload_requests: list[int] = []  # the committed sequence at each
+        self.wal: WriteAheadLog = WriteAheadLog(
+            self.context, lambda: self.offload_requests.append(self.wal.committed_sequence)
+        )
 
     async def start(self) -> None:
         await ensure_schema(self.database.catalog_connection, "cluster")
@@ -314,8 +317,7 @@ async def test_producers_wait_for_an_offload(start: Start, monkeypatch: pytest.M
     if limit == "batches":
         monkeypatch.setattr(wal_limits, "OFFLOAD_BATCHES", 2)
     leader = await start(offload_bytes=2_000 if limit == "bytes" else 1 << 30)
-    partition, requests = leader.create("t"), []
-    leader.wal.on_offload_due = lambda: requests.append(leader.wal.committed_sequence)
+    partition, requests = leader.create("t"), leader.offload_requests
     values = [b"%01000d" % number for number in range(10)]
     peer = leader.send(*(produce("t", value=value) for value in values))
     await results(peer, 8)

@@ -353,9 +353,9 @@ async def test_directory_failure_during_bulk_creation_is_handled_on_event_loop(h
         assert harness.host.logs.dirs[1].is_online, "only the event loop may take it offline"
         return result
 
-    await harness.host.manager.create_new_logs(delta, harness.host.current_image, run_io)
+    await harness.host.hosting.prepare_update(delta, harness.host.current_image, run_io)
     assert harness.host.failed_dirs == [str(harness.bad_dir)]
-    harness.host.manager.on_metadata_update(delta, harness.host.current_image)
+    harness.host.hosting.on_metadata_update(delta, harness.host.current_image)
     assert all(
         harness.host.manager.get("many", number).log.path.startswith(str(harness.good_dir)) for number in range(8)
     )

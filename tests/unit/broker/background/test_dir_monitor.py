@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from odradek.broker.background.dir_monitor import LogDirMonitor, LogDirReporter
+from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import DiskSpace
@@ -17,28 +17,12 @@ from tests.support.partition_host import NODE_ID, PartitionHost
 from tests.support.sim.rng import SeededRng
 
 
-class FakeController:
-    """Records the fatal error that it receives."""
-
-    def __init__(self) -> None:
-        self.fatal_error: Exception | None = None
-
-    def fail(self, failure: Exception) -> None:
-        self.fatal_error = failure
-
-
 class MonitorHarness:
     def __init__(self, tmp_path: Path) -> None:
         self.first, self.second = tmp_path / "a", tmp_path / "b"
         self.host = PartitionHost(self.first, self.second)
         self.host.create("t", partitions=4)
-        self.controller, self.reasons = FakeController(), list[str]()
-        self.metadata_dir: LogDir | None = None
-        self.reporter = LogDirReporter(
-            self.host.logs, lambda log_dir: log_dir is self.metadata_dir, self.reasons.append, 60_000
-        )
-        self.reporter.attach(self.host.manager, cast(Any, self.controller))
-        self.monitor = LogDirMonitor(self.host.logs, self.reporter, Executors())
+        self.monitor = LogDirMonitor(self.host.logs, self.host.manager, Executors())
 
     async def check_all(self) -> None:
         for log_dir in self.host.logs.dirs:
@@ -108,16 +92,14 @@ async def test_statvfs_error_takes_directory_offline(harness: MonitorHarness, mo
 
 
 async def test_separate_metadata_directory_is_monitored(harness: MonitorHarness, tmp_path: Path) -> None:
-    metadata_dir = harness.metadata_dir = LogDir(PosixFileSystem(), str(tmp_path / "metadata"))
+    metadata_dir = LogDir(PosixFileSystem(), str(tmp_path / "metadata"))
     metadata_dir.open()
     metadata_dir.init_meta_properties("cluster", NODE_ID, SeededRng(1))
     await harness.monitor.check(metadata_dir)
     shutil.rmtree(metadata_dir.path)
     await harness.monitor.check(metadata_dir)
     await harness.monitor.check(metadata_dir)
-    assert len(harness.reasons) == 1, "the failure must be reported only once"
-    assert metadata_dir.path in harness.reasons[0]
-    assert harness.controller.fatal_error is metadata_dir.failure
-    assert harness.host.failed_dirs == []
+    assert harness.host.failed_dirs == [metadata_dir.path], "the failure must be reported only once"
+    assert harness.host.manager.offline_count == 0
     assert not metadata_dir.is_online
     metadata_dir.release()

@@ -64,11 +64,15 @@ class ReporterHarness:
         self.reasons: list[str] = []
         self.shutdown_requested = asyncio.Event()
         self.metadata_dir = self.dirs[0]
-        self.reporter = LogDirReporter(
-            self.host.logs, lambda log_dir: log_dir is self.metadata_dir, self._on_fatal_error, timeout_ms
-        )
         self.controller = FakeController(self.host)
-        self.reporter.attach(self.host.manager, cast(Any, self.controller))
+        self.reporter = LogDirReporter(
+            logs=self.host.logs,
+            hosting=self.host.hosting,
+            controller=cast(Any, self.controller),
+            is_metadata_dir=lambda log_dir: log_dir is self.metadata_dir,
+            on_fatal_error=self._on_fatal_error,
+            timeout_ms=timeout_ms,
+        )
 
     def _on_fatal_error(self, reason: str) -> None:
         self.reasons.append(reason)
@@ -105,7 +109,9 @@ async def test_second_report_includes_both_failed_directories(harness: ReporterH
 async def test_metadata_directory_failure_shuts_down_broker(harness: ReporterHarness) -> None:
     await harness.fail(0)
     assert harness.controller.offline == []
-    assert harness.controller.fatal_error is not None, "the controller must stop writing metadata"
+    assert harness.controller.fatal_error is harness.metadata_dir.failure is not None, (
+        "the controller must stop writing metadata"
+    )
     assert "metadata" in harness.reasons[0]
     assert "I/O error" in harness.reasons[0]
 

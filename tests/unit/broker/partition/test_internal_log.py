@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
 from odradek.broker.partition.internal_log import InternalTopicLog
-from odradek.broker.partition.manager import PartitionOwnership
+from odradek.broker.partition.manager import PartitionHosting
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost
@@ -49,7 +49,7 @@ async def test_append_with_unknown_outcome_makes_the_state_stale(hosted: Partiti
     assert not log.is_current(0)
 
 
-async def test_only_a_cluster_member_waits_for_an_offline_partition(hosted: PartitionHost) -> None:
+async def test_open_waits_only_for_an_offline_partition_that_will_reopen(hosted: PartitionHost) -> None:
     manager, partition = hosted.manager, hosted.create("t")
     log = InternalTopicLog("t", manager, hosted.executors.run_io)
     manager.remove(partition.tp)
@@ -57,12 +57,12 @@ async def test_only_a_cluster_member_waits_for_an_offline_partition(hosted: Part
     with pytest.raises(PartitionOffline):
         await log.open(0, lambda: False)
 
-    manager.ownership = create_autospec(PartitionOwnership, instance=True)
-    manager.ownership.has_lease.return_value = True
+    manager.hosting = create_autospec(PartitionHosting, instance=True)
+    manager.hosting.has_lease.return_value = manager.hosting.will_reopen.return_value = True
     opening = asyncio.create_task(log.open(0, lambda: False))
     await settle()
     assert not opening.done()
     manager.remove(partition.tp)
-    manager.add(partition, hosted.image)
+    manager.add(partition)
     await opening
     assert log.is_current(0)

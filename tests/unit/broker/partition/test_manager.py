@@ -233,11 +233,11 @@ def test_directory_assignments_include_failed_directories(tmp_path: Path) -> Non
     hosted.create("t", partitions=2)
     ids = [log_dir.directory_id for log_dir in hosted.logs.dirs]
     expected = {TopicPartition("t", number): ids[number] for number in range(2)}
-    assert hosted.manager.directory_assignments(hosted.current_image) == expected
+    assert hosted.hosting.directory_assignments(hosted.current_image) == expected
     hosted.manager.handle_storage_failure(StorageFailure("I/O error", hosted.logs.dirs[1].path))
-    assert hosted.manager.directory_assignments(hosted.current_image) == expected, "includes the failed directory"
+    assert hosted.hosting.directory_assignments(hosted.current_image) == expected, "includes the failed directory"
     hosted.delete("t")
-    assert hosted.manager.directory_assignments(hosted.current_image) == {}
+    assert hosted.hosting.directory_assignments(hosted.current_image) == {}
 
 
 def test_leaderless_partition_raises_not_leader_and_is_not_recreated(tmp_path: Path) -> None:
@@ -246,13 +246,13 @@ def test_leaderless_partition_raises_not_leader_and_is_not_recreated(tmp_path: P
     topic = TopicImage("t", topic_id_for("t"), (state,))
     image = MetadataImage("cluster", {"t": topic}, {topic.topic_id: topic}, hosted.current_image.brokers)
     entries = tuple(iter_partition_deltas(topic))
-    hosted.manager.on_metadata_update(MetadataDelta(created_topics=(topic,), created_partitions=entries), image)
+    hosted.hosting.on_metadata_update(MetadataDelta(created_topics=(topic,), created_partitions=entries), image)
     for _ in range(2):
         with pytest.raises(NotLeader) as raised:
             hosted.manager.get("t", 0)
         assert (raised.value.leader_id, raised.value.leader_epoch) == (-1, 4)
         assert (len(hosted.manager), hosted.manager.offline_count) == (0, 1)
-        hosted.manager.on_metadata_update(MetadataDelta(changed_partitions=entries), image)
+        hosted.hosting.on_metadata_update(MetadataDelta(changed_partitions=entries), image)
     assert dirs_in(tmp_path / "a") == []
 
 
@@ -339,13 +339,13 @@ async def test_logs_are_created_in_an_executor_and_registered_on_the_event_loop(
         return result
 
     delta, image = new_topic("many", count)
-    await hosted.manager.create_new_logs(delta, image, run_io)
+    await hosted.hosting.prepare_update(delta, image, run_io)
     created = dict(hosted.logs.logs)
     assert len(created) == count
     assert hosted.manager.find(("many", 0)) is None
-    hosted.manager.on_metadata_update(delta, image)
+    hosted.hosting.on_metadata_update(delta, image)
     assert {partition.tp: partition.log for partition in hosted.manager} == created
-    await hosted.manager.create_new_logs(delta, image, lambda call: pytest.fail("the logs exist"))
+    await hosted.hosting.prepare_update(delta, image, lambda call: pytest.fail("the logs exist"))
 
 
 @pytest.mark.parametrize("fails_before_creation", [True, False])
@@ -358,8 +358,8 @@ async def test_logs_of_a_directory_that_fails_during_creation_are_offline(
         return result or call()
 
     delta, image = new_topic("many", 5)
-    await hosted.manager.create_new_logs(delta, image, run_io)
-    hosted.manager.on_metadata_update(delta, image)
+    await hosted.hosting.prepare_update(delta, image, run_io)
+    hosted.hosting.on_metadata_update(delta, image)
     assert (len(hosted.manager), hosted.manager.offline_count, len(hosted.logs.logs)) == (0, 5, 0)
 
 

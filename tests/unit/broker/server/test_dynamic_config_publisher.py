@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -10,7 +11,7 @@ import pytest
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
-from odradek.broker.server.publishers import DynamicConfigPublisher
+from odradek.broker.server.publishers import DynamicConfigPublisher, accepts_replicas
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import SourcedValue
 from odradek.config.views import AlterLogDirsConfig, MetricsConfig
@@ -32,6 +33,7 @@ class Harness:
         dynamic_config = DynamicBrokerConfig(
             ConfigResolver({key: SourcedValue(text, "test") for key, text in values.items()}), NODE_ID
         )
+        self.accepts_replicas = partial(accepts_replicas, dynamic_config, self.logs)
         self.recovery = SimpleNamespace(thread_count=0)
         listeners = SimpleNamespace(update_limits=self.limits.append)
         self.moves: list[AlterLogDirsConfig] = []
@@ -80,13 +82,12 @@ def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
 
 
 def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:
-    accepts_replicas = harness.publisher.accepts_replicas
-    assert accepts_replicas(harness.image())
-    assert accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
-    assert not accepts_replicas(harness.image(cordoned_log_dirs="*"))
+    assert harness.accepts_replicas(harness.image())
+    assert harness.accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
+    assert not harness.accepts_replicas(harness.image(cordoned_log_dirs="*"))
     harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.b))
-    assert not accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
-    assert accepts_replicas(harness.image(cordoned_log_dirs=harness.b))
+    assert not harness.accepts_replicas(harness.image(cordoned_log_dirs=harness.a))
+    assert harness.accepts_replicas(harness.image(cordoned_log_dirs=harness.b))
 
 
 def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
@@ -94,8 +95,8 @@ def test_accepts_replicas_evaluates_unpublished_image(tmp_path: Path) -> None:
     harness = Harness(tmp_path, cordoned_log_dirs="*")
     harness.publisher.apply(harness.image())
     assert harness.logs.cordoned_paths == {harness.a, harness.b}
-    assert not harness.publisher.accepts_replicas(harness.image())
-    assert harness.publisher.accepts_replicas(harness.image(cordoned_log_dirs=""))
+    assert not harness.accepts_replicas(harness.image())
+    assert harness.accepts_replicas(harness.image(cordoned_log_dirs=""))
     assert harness.logs.cordoned_paths == {harness.a, harness.b}
     harness.logs.close(clean=False)
 
