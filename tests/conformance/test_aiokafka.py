@@ -20,6 +20,7 @@ from tests.conformance.samples import (
 )
 from tests.support.broker import BrokerProcess
 from tests.support.segment_files import CODECS, used_codecs
+from tests.support.waiting import wait_until
 
 MakeConsumer = Callable[..., Awaitable[AIOKafkaConsumer]]
 
@@ -79,13 +80,6 @@ async def read(consumer: AIOKafkaConsumer, count: int) -> list[Any]:
 
 def as_sample(record: Any) -> Sample:
     return Sample(record.key, record.value, list(record.headers), record.timestamp)
-
-
-async def wait_until(check: Callable[[], bool]) -> None:
-    """Poll for a state change made by the client's background tasks."""
-    async with asyncio.timeout(REBALANCE_TIMEOUT_S):
-        while not check():  # noqa: ASYNC110 - no event to wait for
-            await asyncio.sleep(0.02)
 
 
 async def test_create_describe_and_delete_topic(

@@ -10,6 +10,7 @@ from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.storage.env.disk import Disk
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS
+from tests.support.waiting import settle
 
 
 class FakeScheduledPartition:
@@ -87,8 +88,7 @@ class DeliverySchedulerHarness:
 
     async def wait_for_searches(self) -> None:
         """Run the event loop until all searches have finished."""
-        for _ in range(20):
-            await asyncio.sleep(0)
+        await settle()
         assert not self.scheduler._searcher._worker_count
 
     def call_later(self, delay_ms: float, callback: Callable[[], None]) -> DeliverySchedulerHarness:

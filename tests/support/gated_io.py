@@ -94,9 +94,3 @@ class GatedProduceHarness:
             for topic in response.responses
             for partition_response in topic.partition_responses
         ]
-
-
-async def run_event_loop(iterations: int = 20) -> None:
-    """Run enough event loop iterations for all tasks to finish or block."""
-    for _ in range(iterations):
-        await asyncio.sleep(0)

@@ -20,6 +20,7 @@ from tests.support.partition_host import NOW_MS, PartitionHost
 from tests.support.sim.compaction import stored_records
 from tests.support.sim.logs import read_all
 from tests.support.sim.rng import SeededRng
+from tests.support.waiting import settle
 
 COMPACT = LogConfig(cleanup_policy=frozenset({"compact"}), file_delete_delay_ms=0)
 
@@ -136,15 +137,10 @@ class CleanerHarness:
     def tp(self, topic: str) -> Any:
         return self.hosted.manager.get(topic, 0).tp
 
-    async def run_loop(self, count: int = 20) -> None:
-        """Run the event loop for `count` iterations."""
-        for _ in range(count):
-            await asyncio.sleep(0)
-
     async def scan(self) -> None:
         """Trigger a cleaner scan and run the resulting passes until they finish or block."""
         await self.cleaner.scan()
-        await self.run_loop()
+        await settle()
 
     async def finish(self) -> None:
         """Run all passes in progress to completion."""
@@ -152,8 +148,8 @@ class CleanerHarness:
             if worker._release is not None and not worker._release.done():
                 worker.proceed()
         while self.cleaner.running_count:
-            await self.run_loop(1)
-        await self.run_loop()
+            await settle(1)
+        await settle()
 
     def records(self, topic: str) -> list[Record]:
         return stored_records(read_all(self.hosted.manager.get(topic, 0).log))

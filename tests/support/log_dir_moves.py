@@ -106,11 +106,6 @@ class LogDirMoveHarness:
             await asyncio.sleep(0)
         raise AssertionError("condition was not met")
 
-    async def run_loop(self, count: int = 50) -> None:
-        """Run the event loop for `count` iterations."""
-        for _ in range(count):
-            await asyncio.sleep(0)
-
     async def close(self) -> None:
         """Release all blocked calls, stop the moves and close the logs."""
         self.executors.is_blocked = lambda pool: False

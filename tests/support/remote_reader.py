@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
@@ -25,6 +25,7 @@ from odradek.storage.remote.read_index import Chunk, ReadIndex, encode_read_inde
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
 from tests.support import batches
 from tests.support.partition_host import PartitionHost
+from tests.support.waiting import wait_until
 
 TIERED = LogConfig(remote_storage_enable=True, local_retention_bytes=0, retention_ms=-1)
 
@@ -150,14 +151,7 @@ class TieredHost:
 
     async def settle(self) -> None:
         """Wait until no download or deletion of a cache file is running."""
-        await wait_for(lambda: not any(task.get_name().startswith("remote-") for task in asyncio.all_tasks()))
-
-
-async def wait_for(condition: Callable[[], object]) -> None:
-    """Wait for a condition that executor threads help to bring about."""
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait on
-            await asyncio.sleep(0.001)
+        await wait_until(lambda: not any(task.get_name().startswith("remote-") for task in asyncio.all_tasks()))
 
 
 @asynccontextmanager

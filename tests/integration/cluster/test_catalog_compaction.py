@@ -21,7 +21,6 @@ from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin, TopicPartition
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
-from tests.support.remote_reader import wait_for
 from tests.support.sim.compaction import clean, plan_cleaning, stored_batches
 from tests.support.sim.logs import (
     NOW,
@@ -32,6 +31,7 @@ from tests.support.sim.logs import (
     run_retention,
     search_until_caught_up,
 )
+from tests.support.waiting import wait_until
 
 __all__ = ["take_over"]
 
@@ -216,7 +216,7 @@ async def test_topic_that_becomes_compacted_is_hydrated_across_a_merged_segment(
     leader.log.config = COMPACTED
     assert not leader.clean(), "the log is not hydrated"
     hydrator.start()
-    await wait_for(lambda: leader.log.local_log_start_offset == 0)
+    await wait_until(lambda: leader.log.local_log_start_offset == 0)
     await node.context.tasks.close()
     assert read_all(leader.log) == content
     assert leader.clean()
@@ -301,7 +301,7 @@ async def test_lost_object_is_reported_once_and_delays_no_other_partition(
     damaged, intact = await node.open("damaged", COMPACTED), await node.open("intact", COMPACTED)
     (tmp_path / "store" / damaged.remote.find(0).pack_key).unlink()
     (hydrator := LogHydrator(node.context)).start()
-    await wait_for(lambda: hydrator.failure_count >= 2 and intact.partition.log.local_log_start_offset == 0)
+    await wait_until(lambda: hydrator.failure_count >= 2 and intact.partition.log.local_log_start_offset == 0)
     await node.context.tasks.close()
     [error] = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     assert "damaged-0" in error and not node.failures
@@ -321,8 +321,8 @@ async def test_only_hydration_for_the_cleaner_waits_for_free_space(
     hydrator = LogHydrator(node.context, lambda _: spare_bytes)
     await hydrator.prepare_log(internal)
     hydrator.start()
-    await wait_for(lambda: hydrator.failure_count)
+    await wait_until(lambda: hydrator.failure_count)
     assert [owned.partition.log.local_log_start_offset for owned in (compacted, internal)] == [1, 0]
     spare_bytes = compacted.remote.size_bytes
-    await wait_for(lambda: compacted.partition.log.local_log_start_offset == 0)
+    await wait_until(lambda: compacted.partition.log.local_log_start_offset == 0)
     await node.context.tasks.close()

@@ -21,6 +21,7 @@ from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import NewObject, Writer
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from tests.support.postgres import Postgres
+from tests.support.waiting import wait_until
 
 PARTITION = TopicIdPartition(b"t" * 16, "orders", 0)
 Join = Callable[[int], Awaitable[ClusterDatabase]]
@@ -188,8 +189,7 @@ async def test_a_commit_waits_while_the_database_cannot_write(join: Join, condit
     ):
         await operator.catalog_connection.fetch(statement)
     commit = asyncio.ensure_future(database.commit_wal(1, b"directory", b"payload", ()))
-    while database.wal_connection.failure_count < 2 and not commit.done():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await wait_until(lambda: database.wal_connection.failure_count >= 2 or commit.done())
     assert not commit.done() and database.wal_connection.last_sqlstate in ("53100", "25006")
     await operator.catalog_connection.fetch("DROP TRIGGER reject ON odradek.wal")
     await commit

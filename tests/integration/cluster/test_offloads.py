@@ -35,7 +35,7 @@ from odradek.storage.remote.metadata import ObjectRange, TopicIdPartition
 from odradek.storage.types import AppendOrigin
 from tests.support.partition_host import NODE_ID, PartitionHost, topic_id_for
 from tests.support.postgres import Postgres
-from tests.support.remote_reader import TieredHost, wait_for
+from tests.support.remote_reader import TieredHost
 from tests.support.sim.logs import (
     NOW,
     TP,
@@ -47,6 +47,7 @@ from tests.support.sim.logs import (
     run_retention,
 )
 from tests.support.sim.rng import SeededRng
+from tests.support.waiting import wait_until
 
 CACHE = LogConfig(is_cache=True, segment_bytes=1000, index_interval_bytes=100, retention_ms=-1, local_retention_bytes=0)
 
@@ -132,7 +133,7 @@ class Node:
         """Run a periodic round, which must have something to do."""
         count = self.offloader.duration_seconds.count
         self.offloader.request()
-        await wait_for(lambda: self.offloader.duration_seconds.count > count or self.failures)
+        await wait_until(lambda: self.offloader.duration_seconds.count > count or self.failures)
         assert not self.failures
 
     async def count_wal_rows(self) -> int:
@@ -356,11 +357,11 @@ async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
     await node.append(owned, batch())
     node.store.before_put = fail
     node.offloader.request()
-    await wait_for(lambda: node.offloader.failure_count >= 2)
+    await wait_until(lambda: node.offloader.failure_count >= 2)
     assert run_retention(owned.partition.log, NOW) == 0
     assert await node.count_wal_rows() == 1
     node.store.before_put = None
-    await wait_for(lambda: owned.offloaded_offset == 1)
+    await wait_until(lambda: owned.offloaded_offset == 1)
     assert await node.count_wal_rows() == 0
 
 
@@ -385,12 +386,12 @@ async def test_concurrent_rounds_register_each_record_once(take_over: TakeOver, 
         else:
             rounds.append(asyncio.ensure_future(node.offloader.offload([moved])))
         count = len(gates)
-        await wait_for(lambda: len(gates) > count)  # noqa: B023
+        await wait_until(lambda: len(gates) > count)  # noqa: B023
     gates[is_periodic_round_older].set()
     await rounds[0]  # without waiting for the periodic round
     assert (moved.offloaded_offset, await node.count_wal_rows()) == (1 + is_periodic_round_older, 3)
     gates[not is_periodic_round_older].set()
-    await wait_for(lambda: (moved.offloaded_offset, other.offloaded_offset) == (2, 1))
+    await wait_until(lambda: (moved.offloaded_offset, other.offloaded_offset) == (2, 1))
     content = await node.read_all(moved)
     node = await take_over()
     assert await node.read_all(await node.open("moved")) == content
@@ -402,7 +403,7 @@ async def test_a_move_does_not_repeat_the_upload_of_a_periodic_round(take_over: 
     await node.append(moved, batch())
     node.store.before_put = lambda: uploads.append(None) or gate.wait()
     node.offloader.request()
-    await wait_for(lambda: uploads)
+    await wait_until(lambda: uploads)
     move = asyncio.ensure_future(node.offloader.offload([moved]))
     await node.append(moved, batch())  # meanwhile, the move starts
     gate.set()
@@ -431,7 +432,7 @@ async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(tak
     (path,) = Path(owned.partition.log.path).glob("*.log")  # noqa: ASYNC240
     path.write_bytes(content[:-2] + b"xx")
     node.offloader.request()
-    await wait_for(lambda: node.failures)
+    await wait_until(lambda: node.failures)
     assert isinstance(node.failures[0], CorruptRecord)
     node = await take_over()
     assert await node.read_all(await node.open()) == content

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 
 import pytest
@@ -34,6 +34,7 @@ from odradek.config.views import BrokerConfig, GroupCoordinatorConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord
 from odradek.storage.env.clock import SystemClock, SystemRng
 from tests.support.postgres import Postgres
+from tests.support.waiting import wait_until
 
 SCRAM_USER = "SCRAM-SHA-256=[name=alice,password=secret]"
 
@@ -88,12 +89,6 @@ async def nodes(postgres: Postgres) -> AsyncIterator[Nodes]:
         assert not len(node.tasks)
         node.database.close()
     assert not nodes.failures
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 def lose_replies(node: Node, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
@@ -169,10 +164,10 @@ async def test_every_way_of_catching_up_sees_earlier_commits(nodes: Nodes) -> No
     )
     await writer.create_topics([NewTopic("polled")])
     controller.on_metadata_end(writer.image.end_offset)
-    await until(lambda: "polled" in controller.image.topics_by_name)
+    await wait_until(lambda: "polled" in controller.image.topics_by_name)
     await reader.database.heartbeat(30)
     await writer.create_topics([NewTopic("notified")])
-    await until(lambda: "notified" in controller.image.topics_by_name)
+    await wait_until(lambda: "notified" in controller.image.topics_by_name)
 
 
 @pytest.mark.parametrize("caller", ["waits", "is cancelled", "times out"])
@@ -183,7 +178,7 @@ async def test_an_append_whose_reply_is_lost_is_stored_and_published_once(
     monkeypatch.setattr(controller_module, "UNAVAILABLE_TIMEOUT_S", 0.01 if caller == "times out" else 60)
     restored = lose_replies(node, monkeypatch)
     creation = asyncio.ensure_future(node.controller.create_topics([NewTopic("t", 2)]))
-    await until(lambda: not node.controller.is_available)
+    await wait_until(lambda: not node.controller.is_available)
     assert (await other.create_partitions([NewPartitions("t", 3)]))[0].error is None
     if caller == "is cancelled":
         creation.cancel()

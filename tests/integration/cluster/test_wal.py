@@ -38,12 +38,7 @@ from tests.support.postgres import Postgres
 from tests.support.produce_pipeline import ProducePeer, ProduceServer, produce, read_values
 from tests.support.sim.logs import read_all
 from tests.support.tcp_proxy import TcpProxy
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
+from tests.support.waiting import wait_until
 
 
 class GatedStore(ObjectStore):
@@ -160,7 +155,7 @@ async def start(tmp_path: Path, postgres: Postgres, monkeypatch: pytest.MonkeyPa
 
 
 async def results(peer: ProducePeer, count: int) -> list[tuple[int, int]]:
-    await until(lambda: peer.read() or len(peer.results) >= count)
+    await wait_until(lambda: peer.read() or len(peer.results) >= count)
     return peer.results
 
 
@@ -170,7 +165,7 @@ async def test_acknowledgements_and_the_high_watermark_wait_for_the_commit_only(
     leader.proxy.blackhole()
     idempotent = produce("t", acks=1, producer_id=5, producer_epoch=0, base_sequence=0)
     peers = [leader.send(request) for request in (idempotent, idempotent, produce("t"))]
-    await until(lambda: partition.stats.produce_requests == 3)
+    await wait_until(lambda: partition.stats.produce_requests == 3)
     waits = [
         asyncio.ensure_future(wait)
         for wait in (partition.durability.flush(), partition.durability.wait_until_durable(1))
@@ -228,7 +223,7 @@ async def test_queued_appends_succeed_after_a_demotion(start: Start) -> None:
     partition = leader.create("t")
     leader.proxy.blackhole()
     peer = leader.send(produce("t"), produce("t", acks=1))
-    await until(lambda: partition.log.log_end_offset == 2)
+    await wait_until(lambda: partition.log.log_end_offset == 2)
     leader.host.set_leader("t", OTHER_ID, 1, (OTHER_ID,))
     await peer.exchange(produce("t"))
     leader.proxy.heal()
@@ -302,7 +297,7 @@ async def test_a_cancelled_wait_for_the_standby_is_not_a_commit(own_postgres: Po
         await asyncio.sleep(0.01)
     end_offset = partition.log.log_end_offset
     own_postgres.query(f"SELECT pg_cancel_backend({waiting[0][0]})")
-    await until(lambda: find_waiting() not in ([], waiting) or partition.can_acknowledge(end_offset, 1))
+    await wait_until(lambda: find_waiting() not in ([], waiting) or partition.can_acknowledge(end_offset, 1))
     assert not partition.can_acknowledge(end_offset, 1) and partition.log.high_watermark < end_offset
     assert own_postgres.query("SELECT count(*) FROM odradek.wal", leader.database_name) == [[str(end_offset)]]
     require_standby("")
@@ -339,7 +334,7 @@ async def test_memory_is_bounded_while_the_database_is_down(start: Start, monkey
     partition = leader.create("t")
     leader.proxy.reset(refuse=True)
     leader.send(*[produce("t", value=bytes(1_000), acks=0)] * 10)
-    await until(lambda: leader.wal.capacity.is_full)
+    await wait_until(lambda: leader.wal.capacity.is_full)
     first, second = (produce("t", value=b"%d" % n, producer_id=5, producer_epoch=0, base_sequence=n) for n in (0, 1))
     assert await results(leader.send(first), 1) == [(ErrorCode.NOT_ENOUGH_REPLICAS, -1)]
     assert partition.log.log_end_offset == 3
@@ -376,13 +371,13 @@ async def test_a_pending_upload_delays_only_its_own_partitions(start: Start) -> 
     leader.store.is_gated = True
     for count, partition in enumerate((slow, slow, fast), 1):
         partition.append(batches.from_values("v"))
-        await until(lambda count=count: len(leader.store.uploads) == count)
+        await wait_until(lambda count=count: len(leader.store.uploads) == count)
     internal.append(batches.from_values("v"))
     await internal.durability.flush()
     for upload in leader.store.uploads[1:]:
         upload.set_result(None)
     await fast.durability.flush()
-    await until(lambda: leader.wal.upload_seconds.count == 2)
+    await wait_until(lambda: leader.wal.upload_seconds.count == 2)
     assert slow.log.high_watermark == 0 and leader.writer.object_floor == 0
     leader.store.uploads[0].set_result(None)
     await leader.check_replay(slow, fast, internal)
@@ -413,14 +408,14 @@ async def test_a_failed_upload_falls_back_to_inline(
     partition = leader.create("t")
     leader.store.is_gated = True
     partition.append(batches.from_values("v"))
-    await until(lambda: leader.store.uploads)
+    await wait_until(lambda: leader.store.uploads)
     if not is_slow:
         leader.store.uploads[0].set_exception(RemoteStorageError("injected"))
     await partition.durability.flush()
     partition.append(batches.from_values("v"))
     await leader.check_replay(partition)
     assert (len(leader.store.uploads), leader.wal.object_bytes) == (1, 0)
-    await until(lambda: leader.writer.object_floor == 1)
+    await wait_until(lambda: leader.writer.object_floor == 1)
 
 
 @pytest.mark.parametrize("seed", range(3))

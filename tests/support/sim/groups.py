@@ -34,6 +34,7 @@ from odradek.protocol.records.record import Record, iter_records
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.types import TopicPartition
 from tests.support.fake_persister import FakePersister
+from tests.support.waiting import settle
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "0.0.0.0", 9092, "broker.example", 19092)
 NODE_ID = 7
@@ -46,12 +47,6 @@ class StorageDown(KafkaError, code=ErrorCode.KAFKA_STORAGE_ERROR):
 
 class BatchTooLarge(KafkaError, code=ErrorCode.MESSAGE_TOO_LARGE):
     """The batch exceeds the log's size limit."""
-
-
-async def settle() -> None:
-    """Yield to the event loop until ready tasks have run."""
-    for _ in range(12):
-        await asyncio.sleep(0)
 
 
 async def run_inline(call: Callable[[], Any]) -> Any:
@@ -91,13 +86,13 @@ class SimTime:
     async def advance(self, duration_ms: float) -> None:
         """Advance time, running due callbacks in order."""
         target_ms = self._now_ms + duration_ms
-        await settle()
+        await settle(12)
         while self._calls and self._calls[0][0] <= target_ms:
             at_ms, _, call = heapq.heappop(self._calls)
             self._now_ms = max(self._now_ms, at_ms)
             if call.callback is not None:
                 call.callback()
-            await settle()
+            await settle(12)
         self._now_ms = target_ms
 
 

@@ -22,6 +22,7 @@ from tests.support.partition_host import NOW_MS
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_model import StoredBatch, stored_batches
 from tests.support.sim.logs import read_all
+from tests.support.waiting import settle
 
 TOPIC = "t"
 TP = TopicPartition(TOPIC, 0)
@@ -197,7 +198,7 @@ class MovingBroker(LogDirMoveHarness):
     async def wait_until_idle(self) -> None:
         """Wait for all moves to finish, then purge deleted logs and rewrite the checkpoints."""
         await self.run_until(lambda: not self.moves.active_moves(), MAX_SCENARIO_ITERATIONS)
-        await self.run_loop(20)
+        await settle(20)
         self.clock.wall_ms += CONFIG.file_delete_delay_ms
         await self.checkpoints.purge()
         await self.checkpoints.checkpoint_all()

@@ -30,6 +30,7 @@ from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin, TopicPartition
 from tests.support.log_dir_moves import LogDirMoveHarness
 from tests.support.sim.faulty_fs import FaultyFS
+from tests.support.waiting import settle
 
 DIRECTORIES = ("a", "b", "c")
 CONFIG = LogConfig(
@@ -184,17 +185,17 @@ class ScheduledBroker(LogDirMoveHarness):
         """Advance time and run some background work."""
         self.update_releasable()
         self.host.timers.advance_ms(ms)
-        await self.run_loop(self.rng.choice((1, 5, 40)))
+        await settle(self.rng.choice((1, 5, 40)))
         self.update_releasable()
 
     async def quiesce(self) -> None:
         """Drain background work and timers, then check that no consumer missed a wakeup."""
         for _ in range(3):
-            await self.run_loop(300)
+            await settle(300)
             self.update_releasable()
             self.host.timers.advance_ms(MAX_SLEEP_MS + 1)
             await self.consume()  # Fetch while the background searches for due batches are still running.
-            await self.run_loop(300)
+            await settle(300)
         self.update_releasable()
         stuck = [item for item in self.consumers if item.has_missed_wakeup(self.due_limit_ms)]
         assert not stuck, [(item.topic.name, item.position, item.topic.releasable) for item in stuck]
@@ -257,7 +258,7 @@ class ScheduledBroker(LogDirMoveHarness):
         await self.advance_ms(self.rng.choice((1, 50, 250, 300, 1000)))
 
     async def yield_to_loop(self) -> None:
-        await self.run_loop(self.rng.choice((1, 3, 20)))
+        await settle(self.rng.choice((1, 3, 20)))
 
     async def jump_clock(self) -> None:
         self.update_releasable()
@@ -317,7 +318,7 @@ class ScheduledBroker(LogDirMoveHarness):
     async def fail_random_directory(self) -> None:
         """Fail a directory and check that the consumers waiting on its partitions are woken."""
         self.fail(Path(self.rng.choice(self.paths)))
-        await self.run_loop(50)
+        await settle(50)
         for topic in list(self.topics):
             try:
                 self.host.manager.get(topic.name, 0)

@@ -18,10 +18,11 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import DirectWritePlan
-from tests.support.gated_io import GatedProduceHarness, run_event_loop
+from tests.support.gated_io import GatedProduceHarness
 from tests.support.partition_host import NOW_MS
 from tests.support.recording_watcher import RecordingWatcher
 from tests.support.sim.logs import batch_headers, read_all
+from tests.support.waiting import settle
 
 DIRECT = LogConfig(preallocate=True, segment_bytes=1 << 20)
 
@@ -41,7 +42,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     waiter = RecordingWatcher()
     partition.waiters.add(waiter)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert (produce.done(), partition.durability.is_awaiting_disk(1)) == (False, True)
     assert (partition.log.log_end_offset, partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (
         1,
@@ -58,11 +59,11 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
 async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=DIRECT)
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     others = [gated.send("t") for _ in range(4)]
-    await run_event_loop()
+    await settle()
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert first.done() and not any(task.done() for task in others)
     assert partition.log.high_watermark == 1
     gated.executors.release()
@@ -74,11 +75,11 @@ async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> N
 async def test_roll_during_write_loses_no_data(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=LogConfig(preallocate=True, segment_bytes=300))
     produce = [gated.send("t") for _ in range(10)]
-    await run_event_loop()
+    await settle()
     assert partition.log.segment_count == 4
     gated.executors.open()
     assert [await task for task in produce] == [[(0, offset)] for offset in range(10)]
-    await run_event_loop()
+    await settle()
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == list(range(10))
     lengths = [segment.log.open().size() for segment in partition.log._state.segments]
     assert lengths[:3] == [segment.size for segment in partition.log._state.segments][:3]
@@ -92,21 +93,21 @@ async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     partition = gated.host.create("t", config=DIRECT)
     assert [await gated.send("t", acks=0), await gated.send("t", acks=0)] == [[], []]
     third, fourth = gated.send("t", acks=0), gated.send("t", acks=0)
-    await run_event_loop()
+    await settle()
     assert (third.done(), fourth.done(), partition.log.log_end_offset) == (False, False, 2)
     gated.executors.open()
     assert [await third, await fourth] == [[], []]
-    await run_event_loop()
+    await settle()
     assert (partition.log.high_watermark, partition.durability.has_append_capacity) == (4, True)
 
 
 async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=LogConfig(preallocate=True, flush_on_append=True))
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == 1
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert (produce.done(), partition.log.direct_writes.has_unwritten, partition.log.high_watermark) == (
         False,
         False,
@@ -123,9 +124,9 @@ async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHar
 async def test_checkpoint_flush_includes_buffered_data(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=DIRECT)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     flushed = asyncio.create_task(gated.disk.flusher.flush(partition))
-    await run_event_loop()
+    await settle()
     assert not flushed.done()
     gated.executors.open()
     await asyncio.gather(produce, flushed)
@@ -136,7 +137,7 @@ async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHa
     partition = gated.host.create("t", config=DIRECT)
     log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
-    await run_event_loop()
+    await settle()
     assert not written.done()
     gated.executors.release()
     assert await written == 1
@@ -155,9 +156,9 @@ async def test_failed_write_returns_storage_error_to_all_waiters(
 
     monkeypatch.setattr(DirectWritePlan, "run", fail)
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     second = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.executors.open()
     storage_error = [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert [await first, await second] == [storage_error, storage_error]
@@ -175,7 +176,7 @@ async def test_unexpected_write_exception_fails_waiters(
 
     monkeypatch.setattr(DirectWritePlan, "run", broken)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.executors.release()
     assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
 
@@ -183,14 +184,14 @@ async def test_unexpected_write_exception_fails_waiters(
 async def test_topic_deletion_during_write_fails_waiters_and_keeps_directory_online(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=DIRECT)
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     second = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.host.delete("t")
     unknown = [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     assert [await first, await second] == [unknown, unknown]
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert gated.host.failed_dirs == []
 
 
@@ -200,15 +201,15 @@ async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness)
     assert not partition.durability.appends_may_await_disk
     gated.host.configure("t", DIRECT)
     blocked = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert (blocked.done(), partition.log.high_watermark) == (False, 1)
     gated.host.configure("t", LogConfig(segment_bytes=1 << 20))
     subsequent = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert (subsequent.done(), partition.durability.appends_may_await_disk) == (False, True)
     gated.executors.open()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
-    await run_event_loop()
+    await settle()
     assert not partition.durability.appends_may_await_disk
     assert await gated.send("t") == [(0, 3)]
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3]
@@ -217,9 +218,9 @@ async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness)
 async def test_close_waits_for_in_flight_write(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=DIRECT)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     closed = asyncio.create_task(gated.disk.close())
-    await run_event_loop()
+    await settle()
     assert not closed.done()
     gated.executors.open()
     await closed

@@ -18,9 +18,10 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
-from tests.support.gated_io import GatedProduceHarness, run_event_loop
+from tests.support.gated_io import GatedProduceHarness
 from tests.support.partition_host import NOW_MS
 from tests.support.recording_watcher import RecordingWatcher
+from tests.support.waiting import settle
 
 ON_APPEND = LogConfig(flush_on_append=True)
 
@@ -34,7 +35,7 @@ async def test_append_is_acknowledged_and_visible_after_required_flush(gated: Ga
     waiter = RecordingWatcher()
     partition.waiters.add(waiter)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert not produce.done()
     assert (partition.log.log_end_offset, partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (
         1,
@@ -58,11 +59,11 @@ async def test_sequential_appends_are_flushed_individually(gated: GatedProduceHa
 async def test_appends_during_flush_share_next_flush(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=ON_APPEND)
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     others = [gated.send("t") for _ in range(4)]
-    await run_event_loop()
+    await settle()
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert first.done() and not any(task.done() for task in others)
     assert partition.log.high_watermark == 1
     gated.executors.release()
@@ -75,9 +76,9 @@ async def test_appends_below_flush_messages_do_not_wait(gated: GatedProduceHarne
     assert [await gated.send("t"), await gated.send("t")] == [[(0, 0)], [(0, 1)]]
     assert (partition.log.high_watermark, gated.executors.waiting) == (2, [])
     third = gated.send("t")
-    await run_event_loop()
+    await settle()
     fourth = gated.send("t")  # needs no flush itself, but must not overtake the third
-    await run_event_loop()
+    await settle()
     assert (third.done(), fourth.done(), partition.log.high_watermark) == (False, False, 2)
     gated.executors.release()
     assert [await third, await fourth] == [[(0, 2)], [(0, 3)]]
@@ -96,10 +97,10 @@ async def test_large_batch_triggers_single_flush(gated: GatedProduceHarness) -> 
 async def test_acks_0_returns_immediately_but_is_invisible_until_flushed(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=ON_APPEND)
     assert await gated.send("t", acks=0) == []
-    await run_event_loop()
+    await settle()
     assert partition.log.high_watermark == 0
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert partition.log.high_watermark == 1
 
 
@@ -108,10 +109,10 @@ async def test_partitions_of_one_request_are_flushed_concurrently(gated: GatedPr
     gated.host.create("u", config=ON_APPEND)
     gated.host.create("v")
     produce = gated.send("t", "u", "v")
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == 2
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert not produce.done()
     gated.executors.release()
     assert await produce == [(0, 0), (0, 0), (0, 0)]
@@ -121,7 +122,7 @@ async def test_duplicate_batch_is_acknowledged_after_original_is_durable(gated: 
     partition = gated.host.create("t", config=ON_APPEND)
     idempotent_batch = build_batch([(b"k", b"v")], timestamp=NOW_MS, producer_id=5, producer_epoch=0, base_sequence=0)
     both = [gated.send("t", batch=idempotent_batch) for _ in range(2)]
-    await run_event_loop()
+    await settle()
     assert not any(task.done() for task in both)
     gated.executors.release()
     assert [await task for task in both] == [[(0, 0)], [(0, 0)]]
@@ -132,7 +133,7 @@ async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHa
     partition = gated.host.create("t", config=ON_APPEND)
     log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
-    await run_event_loop()
+    await settle()
     assert not written.done()
     gated.executors.release()
     assert await written == 1
@@ -144,7 +145,7 @@ async def test_coordinator_log_is_read_in_directory_executor(gated: GatedProduce
     log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.executors.run_io)
     await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS))
     first = asyncio.ensure_future(anext(log.scan(0)))
-    await run_event_loop()
+    await settle()
     assert not first.done()
     gated.executors.release()
     assert int.from_bytes((await first)[:8], "big") == 0
@@ -163,9 +164,9 @@ async def test_failed_fsync_fails_all_waiters_and_is_not_retried(
 
     monkeypatch.setattr(FlushPlan, "run", fail)
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     second = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.executors.open()
     storage_error = [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert [await first, await second] == [storage_error, storage_error]
@@ -177,24 +178,24 @@ async def test_failed_fsync_fails_all_waiters_and_is_not_retried(
 async def test_topic_deletion_during_flush_fails_waiters_and_keeps_directory_online(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=flush_messages_config(1, segment_bytes=100))
     first = gated.send("t")
-    await run_event_loop()
+    await settle()
     second = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.host.delete("t")
     unknown = [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     assert [await first, await second] == [unknown, unknown]
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert gated.host.failed_dirs == []
 
 
 async def test_log_rename_during_flush_keeps_directory_online(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=flush_messages_config(1, segment_bytes=100))
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.host.logs.retire_current_log(partition.tp)
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert gated.host.failed_dirs == []
     produce.cancel()
 
@@ -202,9 +203,9 @@ async def test_log_rename_during_flush_keeps_directory_online(gated: GatedProduc
 async def test_cancelled_waiter_does_not_affect_others(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=ON_APPEND)
     cancelled, remaining = gated.send("t"), gated.send("t")
-    await run_event_loop()
+    await settle()
     cancelled.cancel()
-    await run_event_loop()
+    await settle()
     gated.executors.release()
     assert await remaining == [(0, 1)]
 
@@ -214,11 +215,11 @@ async def test_config_change_applies_to_next_append(gated: GatedProduceHarness) 
     await gated.send("t")
     gated.host.configure("t", ON_APPEND)
     blocked = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert not blocked.done()
     gated.host.configure("t", LogConfig())
     subsequent = gated.send("t")
-    await run_event_loop()
+    await settle()
     assert (subsequent.done(), partition.log.high_watermark) == (False, 1)
     gated.executors.release()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
@@ -231,10 +232,10 @@ async def test_flush_ms_batches_appends_without_blocking_producers(gated: GatedP
     assert await gated.send("t") == [(0, 0)]
     assert partition.log.high_watermark == 1
     await gated.send("t")
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == 1
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert partition.log.recovery_point == 2
     assert not gated.disk.flusher._timers
     await gated.send("t")
@@ -248,10 +249,10 @@ async def test_flush_ms_change_applies_to_unflushed_data(
     partition = gated.host.create("t", config=LogConfig(flush_ms=first_ms))
     await gated.send("t")
     gated.host.configure("t", LogConfig(flush_ms=then_ms))
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == (then_ms == 0)
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert partition.log.recovery_point == (then_ms == 0)
     assert len(gated.disk.flusher._timers) == (then_ms == 600_000)
 
@@ -265,14 +266,14 @@ async def test_flush_scheduler_flushes_only_overdue_dirty_logs(gated: GatedProdu
         await gated.send(name)
     clock.wall_ms += 999
     flusher.flush_dirty_logs(list(gated.host.manager))
-    await run_event_loop()
+    await settle()
     assert gated.executors.waiting == []
     clock.wall_ms += 1
     flusher.flush_dirty_logs(list(gated.host.manager))
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == 1
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert late.log.recovery_point == 1
 
 
@@ -282,7 +283,7 @@ async def test_rolled_segment_is_flushed_in_background(gated: GatedProduceHarnes
         assert await gated.send("t") == [(0, offset)]
     assert partition.log.durability.sealed_end_offset == 2
     gated.executors.open()
-    await run_event_loop()
+    await settle()
     assert partition.log.recovery_point == 2
     assert gated.disk.flusher.poll_sealed_segments_flushed()
     assert not gated.disk.flusher.poll_sealed_segments_flushed()
@@ -291,9 +292,9 @@ async def test_rolled_segment_is_flushed_in_background(gated: GatedProduceHarnes
 async def test_close_waits_for_in_flight_flush(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=ON_APPEND)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     closed = asyncio.create_task(gated.disk.close())
-    await run_event_loop()
+    await settle()
     assert not closed.done()
     gated.executors.release()
     await closed
@@ -310,7 +311,7 @@ async def test_unexpected_flush_exception_fails_waiters(
 
     monkeypatch.setattr(FlushPlan, "run", broken)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.executors.release()
     assert await produce == [(ErrorCode.UNKNOWN_SERVER_ERROR, -1)]
 
@@ -321,10 +322,10 @@ async def test_flush_requested_during_a_failing_flush_does_not_hang(
     partition = gated.host.create("t", config=ON_APPEND)
     monkeypatch.setattr(FlushPlan, "run", lambda plan: 1 / 0)
     produce = gated.send("t")
-    await run_event_loop()
+    await settle()
     flush = asyncio.ensure_future(gated.host.disk.flusher.flush(partition))
-    await run_event_loop()
+    await settle()
     gated.executors.release()
     await produce
-    await run_event_loop()
+    await settle()
     assert flush.done()

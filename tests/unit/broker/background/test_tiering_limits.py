@@ -5,6 +5,7 @@ import asyncio
 from odradek.broker.background.tiering.limits import ResizableSemaphore
 from odradek.config.builders import build_remote_log_manager_config
 from odradek.config.resolver import ConfigResolver
+from tests.support.waiting import settle
 
 
 async def test_slots_are_granted_in_order_up_to_the_current_size():
@@ -20,8 +21,7 @@ async def test_slots_are_granted_in_order_up_to_the_current_size():
     async def holders_after_release(*numbers: int) -> list[int]:
         for number in numbers:
             releases[number].set()
-        for _ in range(20):
-            await asyncio.sleep(0)
+        await settle()
         return holders
 
     tasks = [asyncio.create_task(hold(number)) for number in range(6)]

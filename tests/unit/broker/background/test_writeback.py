@@ -17,8 +17,9 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import WritebackPlan
-from tests.support.gated_io import GatedProduceHarness, run_event_loop
+from tests.support.gated_io import GatedProduceHarness
 from tests.support.partition_host import NOW_MS
+from tests.support.waiting import settle
 
 BATCH_BYTES = len(build_batch([(b"k", b"v" * 20)], timestamp=NOW_MS))
 TWO_BATCH_WINDOW = LogConfig(writeback_window_bytes=2 * BATCH_BYTES)
@@ -28,7 +29,7 @@ async def fill_windows(gated: GatedProduceHarness, windows: int) -> None:
     for _ in range(2 * windows):
         ((code, _),) = await gated.send("t")
         assert code == 0
-    await run_event_loop()
+    await settle()
 
 
 async def test_third_full_window_pauses_appends_until_sync_completes(gated: GatedProduceHarness) -> None:
@@ -36,7 +37,7 @@ async def test_third_full_window_pauses_appends_until_sync_completes(gated: Gate
     await fill_windows(gated, 3)
     assert len(gated.executors.waiting) == 2
     waiting = [gated.send("t") for _ in range(2)]
-    await run_event_loop()
+    await settle()
     assert not any(task.done() for task in waiting)
     assert (partition.log.log_end_offset, gated.disk.writeback_scheduler.append_pause_count) == (6, 1)
     gated.executors.release()
@@ -48,7 +49,7 @@ async def test_at_most_two_writebacks_in_flight_and_appends_stay_ordered(gated: 
     gated.host.create("t", config=TWO_BATCH_WINDOW)
     sent = [gated.send("t") for _ in range(40)]
     while not all(task.done() for task in sent):
-        await run_event_loop()
+        await settle()
         assert gated.disk.writeback_scheduler.running_count <= 2
         if gated.executors.waiting:
             gated.executors.release()
@@ -61,10 +62,10 @@ async def test_paused_appends_resume_one_at_a_time(gated: GatedProduceHarness) -
     assert partition.log.log_end_offset == 2
     assert await gated.send("t") == [(0, 2)]
     queued = [gated.send("t") for _ in range(10)]
-    await run_event_loop()
+    await settle()
     assert partition.log.log_end_offset == 3
     gated.executors.release()
-    await run_event_loop()
+    await settle()
     assert partition.log.log_end_offset == 4
     gated.executors.open()
     assert [await task for task in queued] == [[(0, offset)] for offset in range(3, 13)]
@@ -78,10 +79,10 @@ async def test_directory_runs_one_writeback_at_a_time_until_a_partition_falls_be
         partition = gated.host.create(topic, config=LogConfig(writeback_window_bytes=BATCH_BYTES))
         log_dirs.add(os.path.dirname(partition.log.path))
         await gated.send(topic)
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == len(log_dirs) < gated.disk.writeback_scheduler.running_count
     await gated.send("v")
-    await run_event_loop()
+    await settle()
     assert len(gated.executors.waiting) == len(log_dirs) + 1
 
 
@@ -105,7 +106,7 @@ async def test_multi_partition_request_completes_after_pause(gated: GatedProduce
     gated.host.create("u", config=TWO_BATCH_WINDOW)
     await fill_windows(gated, 3)
     both = gated.send("u", "t", acks=1)
-    await run_event_loop()
+    await settle()
     assert not both.done()
     gated.executors.release()
     assert await both == [(0, 0), (0, 6)]
@@ -122,7 +123,7 @@ async def test_failed_writeback_takes_directory_offline(
     monkeypatch.setattr(WritebackPlan, "run", fail)
     await fill_windows(gated, 3)
     waiting = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.executors.open()
     assert await waiting == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
     assert len(gated.host.failed_dirs) == 1
@@ -133,7 +134,7 @@ async def test_topic_deletion_fails_paused_appends(gated: GatedProduceHarness) -
     gated.host.create("t", config=TWO_BATCH_WINDOW)
     await fill_windows(gated, 3)
     waiting = gated.send("t")
-    await run_event_loop()
+    await settle()
     gated.host.delete("t")
     assert await waiting == [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
     gated.executors.open()
@@ -145,7 +146,7 @@ async def test_cancelled_waiter_does_not_block_others(gated: GatedProduceHarness
     gated.host.create("t", config=TWO_BATCH_WINDOW)
     await fill_windows(gated, 3)
     cancelled, remaining = gated.send("t"), gated.send("t")
-    await run_event_loop()
+    await settle()
     cancelled.cancel()
     gated.executors.release()
     assert await asyncio.wait_for(remaining, 5) == [(0, 6)]
@@ -154,7 +155,7 @@ async def test_cancelled_waiter_does_not_block_others(gated: GatedProduceHarness
 async def test_synced_pages_over_page_cache_limit_are_evicted_in_executor(gated: GatedProduceHarness) -> None:
     gated.host.create("t", config=LogConfig(writeback_window_bytes=8192))
     await gated.send("t", size=10_000)
-    await run_event_loop()
+    await settle()
     gated.executors.open()
     await gated.disk.close()
     ((path, position, size),) = gated.host.page_cache_evictions
@@ -167,5 +168,5 @@ async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> Non
     gated.host.create("t", config=LogConfig(writeback_window_bytes=0))
     for _ in range(20):
         await gated.send("t")
-    await run_event_loop()
+    await settle()
     assert (gated.executors.waiting, gated.disk.writeback_scheduler.running_count) == ([], 0)

@@ -25,6 +25,7 @@ from odradek.protocol.stored.cluster import PartitionChangeRecord
 from odradek.storage.env.posix import PosixFile
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
+from tests.support.waiting import settle
 from tests.unit.broker.conftest import DIRECTORY_ID, Node
 
 
@@ -106,8 +107,7 @@ async def test_operation_is_not_visible_or_acknowledged_before_flush(node: Node)
     node.flush = flush
     creation = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
     duplicate = asyncio.create_task(controller.create_topics([NewTopic("t", 1, 1)]))
-    for _ in range(5):
-        await asyncio.sleep(0)
+    await settle(5)
     assert not creation.done()
     assert not duplicate.done()
     assert "t" not in controller.image.topics_by_name

@@ -9,7 +9,7 @@ import socket
 import struct
 import tempfile
 import termios
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -29,6 +29,7 @@ from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
+from tests.support.waiting import settle, wait_until
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
 MAX_FRAME_BYTES = POOLED_BUFFER_BYTES + 1024
@@ -180,11 +181,6 @@ class Peer:
     async def is_at_eof(self) -> bool:
         return await asyncio.wait_for(self.loop.sock_recv(self.client_socket, 1), 5) == b""
 
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(5):
-            while not condition():  # noqa: ASYNC110 - there is no event to wait on
-                await asyncio.sleep(0)
-
 
 @pytest.fixture
 async def peer() -> AsyncIterator[Peer]:
@@ -233,7 +229,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
             connection = Connection(peer.shared, PlaintextTransport(server), LISTENER, "127.0.0.1", number)
             stack.callback(connection.close)
             connection.start()
-        await peer.wait_until(lambda: len(peer.echo.seen) == len(payloads))
+        await wait_until(lambda: len(peer.echo.seen) == len(payloads))
     assert sorted(peer.echo.seen) == payloads
     assert peer.echo.seen.index(b"small") <= 1
 
@@ -241,7 +237,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
 async def test_pending_request_blocks_later_requests(peer: Peer) -> None:
     await peer.send(frame(b"one") + frame(b"wait") + frame(b"three"))
     assert await peer.receive(7) == frame(b"one")
-    await peer.wait_until(lambda: b"wait" in peer.echo.gates)
+    await wait_until(lambda: b"wait" in peer.echo.gates)
     await peer.send(frame(b"four"))
     await asyncio.sleep(0)
     assert peer.echo.seen == [b"one", b"wait"]
@@ -251,7 +247,7 @@ async def test_pending_request_blocks_later_requests(peer: Peer) -> None:
 
 async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
     await peer.send(frame(b"poll") + frame(b"next"))
-    await peer.wait_until(lambda: bool(peer.echo.delayed))
+    await wait_until(lambda: bool(peer.echo.delayed))
     assert peer.echo.seen == [b"poll"] and peer.connection.is_busy()
     peer.connection.pending[0].finish([frame(b"poll")])
     assert await peer.receive(16) == frame(b"poll") + frame(b"next")
@@ -260,22 +256,22 @@ async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
 
 async def test_delayed_request_ends_on_failure_or_disconnect(peer: Peer) -> None:
     await peer.send(frame(b"poll"))
-    await peer.wait_until(lambda: bool(peer.echo.delayed))
+    await wait_until(lambda: bool(peer.echo.delayed))
     peer.connection.pending[0].finish(CloseConnection("delayed request failed"))
     assert peer.closed == [peer.connection]
     other = Peer()
     await other.send(frame(b"poll"))
-    await other.wait_until(lambda: bool(other.echo.delayed))
+    await wait_until(lambda: bool(other.echo.delayed))
     other.client_socket.close()
-    await other.wait_until(lambda: other.closed == [other.connection])
+    await wait_until(lambda: other.closed == [other.connection])
     assert other.echo.delayed[0].is_cancelled and not peer.echo.delayed[0].is_cancelled
 
 
 async def test_disconnect_cancels_pending_request(peer: Peer) -> None:
     await peer.send(frame(b"wait"))
-    await peer.wait_until(lambda: b"wait" in peer.echo.gates)
+    await wait_until(lambda: b"wait" in peer.echo.gates)
     peer.client_socket.shutdown(socket.SHUT_WR)
-    await peer.wait_until(lambda: peer.echo.gates[b"wait"].cancelled())
+    await wait_until(lambda: peer.echo.gates[b"wait"].cancelled())
     assert peer.closed == [peer.connection]
 
 
@@ -284,32 +280,32 @@ async def test_requests_received_before_eof_are_processed(peer: Peer) -> None:
     names = [b"silent%05d" % i for i in range(307)]
     await peer.send(b"".join(map(frame, names)) + frame(b"silent torn")[:-1])
     peer.client_socket.close()
-    await peer.wait_until(lambda: peer.connection.closed)
+    await wait_until(lambda: peer.connection.closed)
     assert peer.echo.seen == names
 
 
 async def test_state_changing_request_survives_disconnect(peer: Peer) -> None:
     await peer.send(frame(b"write") + frame(b"silent") + frame(b"write more") + frame(b"silent too"))
-    await peer.wait_until(lambda: b"write" in peer.echo.gates)
+    await wait_until(lambda: b"write" in peer.echo.gates)
     peer.client_socket.close()
     await asyncio.sleep(0.01)
     assert peer.echo.seen == [b"write"]
     peer.echo.gates[b"write"].set_result(None)
-    await peer.wait_until(lambda: b"write more" in peer.echo.gates)
+    await wait_until(lambda: b"write more" in peer.echo.gates)
     peer.connection.close()
     peer.echo.gates[b"write more"].set_result(None)
-    await peer.wait_until(lambda: not peer.tasks)
+    await wait_until(lambda: not peer.tasks)
     assert peer.echo.seen == [b"write", b"silent", b"write more"]
     assert not peer.echo.gates[b"write more"].cancelled()
 
 
 async def test_request_that_suspends_after_eof_is_cancelled(peer: Peer) -> None:
     await peer.send(frame(b"write") + frame(b"wait") + frame(b"never"))
-    await peer.wait_until(lambda: b"write" in peer.echo.gates)
+    await wait_until(lambda: b"write" in peer.echo.gates)
     peer.client_socket.shutdown(socket.SHUT_WR)
     await asyncio.sleep(0.01)
     peer.echo.gates[b"write"].set_result(None)
-    await peer.wait_until(lambda: b"wait" in peer.echo.gates and peer.echo.gates[b"wait"].cancelled())
+    await wait_until(lambda: b"wait" in peer.echo.gates and peer.echo.gates[b"wait"].cancelled())
     assert peer.connection.closed
     assert peer.echo.seen == [b"write", b"wait"]
 
@@ -351,7 +347,7 @@ async def test_regions_are_sent_in_order_and_released_once(peer: Peer) -> None:
     size = 5 * 1024 * 1024
     await peer.send(frame(b"file%d" % size) + frame(b"after"))
     received = await peer.receive(4 + 4 + size + 9)
-    await peer.wait_until(lambda: bool(peer.echo.regions) and peer.echo.regions[0].released == 1)
+    await wait_until(lambda: bool(peer.echo.regions) and peer.echo.regions[0].released == 1)
     region = peer.echo.regions[0]
     assert received == struct.pack(">i", size + 4) + b"head" + region.content + frame(b"after")
     assert region.released == 1
@@ -360,9 +356,8 @@ async def test_regions_are_sent_in_order_and_released_once(peer: Peer) -> None:
 async def test_unread_responses_pause_processing(peer: Peer) -> None:
     size = 8 * 1024 * 1024
     await peer.send(frame(b"file%d" % size) + frame(b"second"))
-    await peer.wait_until(lambda: bool(peer.echo.regions))
-    for _ in range(20):
-        await asyncio.sleep(0)
+    await wait_until(lambda: bool(peer.echo.regions))
+    await settle()
     assert len(peer.echo.seen) == 1
     assert peer.connection.is_busy()
     await peer.receive(8 + size)
@@ -384,7 +379,7 @@ async def test_truncated_file_closes_connection(peer: Peer) -> None:
 
 async def test_stop_completes_current_request_then_closes(peer: Peer) -> None:
     await peer.send(frame(b"wait") + frame(b"later"))
-    await peer.wait_until(lambda: b"wait" in peer.echo.gates)
+    await wait_until(lambda: b"wait" in peer.echo.gates)
     peer.connection.stop()
     assert not peer.connection.closed
     peer.echo.gates[b"wait"].set_result(None)
@@ -410,9 +405,9 @@ async def test_close_cancels_cold_region_load(peer: Peer, monkeypatch: pytest.Mo
     monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", lambda fd, position, size: False)
     loading = peer.page_loader.loading = peer.loop.create_future()
     await peer.send(frame(b"file100"))
-    await peer.wait_until(lambda: bool(peer.page_loader.loaded))
+    await wait_until(lambda: bool(peer.page_loader.loaded))
     peer.connection.close()
-    await peer.wait_until(loading.cancelled)
+    await wait_until(loading.cancelled)
     assert peer.echo.regions[0].released == 1
 
 
@@ -438,7 +433,7 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
 async def test_partial_frame_near_large_frame_threshold_completes(peer: Peer, size: int) -> None:
     request = frame(b"x" * size)
     sending = asyncio.ensure_future(peer.send(request[:-1]))
-    await peer.wait_until(lambda: sending.done() and not pending_bytes(peer))
+    await wait_until(lambda: sending.done() and not pending_bytes(peer))
     assert peer.echo.seen == []
     await peer.send(request[-1:])
     assert await peer.receive(len(request)) == request
@@ -464,7 +459,7 @@ async def test_buffered_requests_are_processed_after_unmute(peer: Peer, first: b
     started = peer.loop.time()
     await peer.send(frame(first) + frame(b"two"))
     if first.startswith(b"wait"):
-        await peer.wait_until(lambda: first in peer.echo.gates)
+        await wait_until(lambda: first in peer.echo.gates)
         peer.echo.gates[first].set_result(None)
     await peer.receive(4 + len(first))
     await peer.send(frame(b"three"))
@@ -484,18 +479,18 @@ async def test_large_frame_is_processed_after_unmute(peer: Peer) -> None:
 
 async def test_disconnect_while_muted_closes_connection(peer: Peer) -> None:
     await peer.send(frame(b"write mute"))
-    await peer.wait_until(lambda: b"write mute" in peer.echo.gates)
+    await wait_until(lambda: b"write mute" in peer.echo.gates)
     peer.echo.gates[b"write mute"].set_result(None)
     await peer.receive(14)
     peer.client_socket.shutdown(socket.SHUT_WR)
-    await peer.wait_until(lambda: peer.connection.closed)
+    await wait_until(lambda: peer.connection.closed)
 
 
 async def test_requests_received_before_eof_are_processed_after_unmute(peer: Peer) -> None:
     peer.echo.throttle_ms = 20
     await peer.send(frame(b"silent mute") + frame(b"silent two") + frame(b"torn")[:-1])
     peer.client_socket.close()
-    await peer.wait_until(lambda: peer.connection.closed)
+    await wait_until(lambda: peer.connection.closed)
     assert peer.echo.seen == [b"silent mute", b"silent two"]
 
 
@@ -509,7 +504,7 @@ async def test_stop_does_not_wait_for_unmute(peer: Peer) -> None:
 
 async def test_stopping_connection_is_not_muted(peer: Peer) -> None:
     await peer.send(frame(b"wait mute"))
-    await peer.wait_until(lambda: b"wait mute" in peer.echo.gates)
+    await wait_until(lambda: b"wait mute" in peer.echo.gates)
     peer.connection.stop()
     peer.echo.gates[b"wait mute"].set_result(None)
     assert await peer.receive(13) == frame(b"wait mute")
@@ -520,7 +515,7 @@ async def test_response_survives_partial_send(peer: Peer) -> None:
     peer.connection._transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     large = frame(bytes(100_000))
     await peer.send(large)
-    await peer.wait_until(lambda: bool(peer.echo.seen))
+    await wait_until(lambda: bool(peer.echo.seen))
     assert peer.connection.is_busy(), "expected a partial send"
     await peer.send(frame(b"next"))
     assert await peer.receive(len(large) + 8) == large + frame(b"next")
@@ -539,7 +534,7 @@ async def test_max_frame_size_applies_to_small_frames() -> None:
 async def test_requests_sent_one_at_a_time_may_be_silent_suspend_or_close(peer: Peer) -> None:
     for name in (b"silent", b"wait", b"plain"):
         await peer.send(frame(name))
-        await peer.wait_until(lambda name=name: name in peer.echo.seen)  # type: ignore[misc]
+        await wait_until(lambda name=name: name in peer.echo.seen)  # type: ignore[misc]
         if name in peer.echo.gates:
             peer.echo.gates[name].set_result(None)
             assert await peer.receive(8) == frame(b"wait")
@@ -555,7 +550,7 @@ async def test_region_that_becomes_cached_during_its_load_is_sent(
     monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", lambda *_: bool(peer.page_loader.loaded))
     loading = peer.page_loader.loading = peer.loop.create_future()
     await peer.send(frame(b"file100") + frame(b"poll"))
-    await peer.wait_until(lambda: bool(peer.page_loader.loaded))
+    await wait_until(lambda: bool(peer.page_loader.loaded))
     peer.connection.pending[0].finish([frame(b"poll")])
     loading.set_result(None)
     assert (await peer.receive(116))[8:] == peer.echo.regions[0].content + frame(b"poll")
@@ -566,11 +561,11 @@ async def test_region_that_becomes_cached_during_its_load_is_sent(
 async def test_response_after_eof_waits_for_a_full_socket(peer: Peer) -> None:
     large = b"write" + bytes(900_000)
     await peer.send(frame(large))
-    await peer.wait_until(lambda: bool(peer.echo.gates))
+    await wait_until(lambda: bool(peer.echo.gates))
     peer.client_socket.shutdown(socket.SHUT_WR)
-    await peer.wait_until(lambda: peer.connection._eof_received)
+    await wait_until(lambda: peer.connection._eof_received)
     peer.echo.gates[large].set_result(None)
-    await peer.wait_until(lambda: not peer.connection.pending)
+    await wait_until(lambda: not peer.connection.pending)
     assert peer.connection.send_queue
     assert await peer.receive(4 + len(large)) == frame(large)
-    await peer.wait_until(lambda: peer.connection.closed)
+    await wait_until(lambda: peer.connection.closed)

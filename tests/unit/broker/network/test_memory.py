@@ -1,12 +1,11 @@
 """The limits on request and response memory."""
 
-import asyncio
-
 import pytest
 
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.storage.limits import ResourceLimit
 from tests.support.socket_peer import SocketPeer, create_resources
+from tests.support.waiting import settle
 
 MIB = 1 << 20
 TIMEOUT_S = 3_600
@@ -104,8 +103,7 @@ async def test_response_limit_closes_the_longest_stalled_connection(server):
     for peer in peers:
         peer.queue(b"big")
         peer.write()
-        for _ in range(20):
-            await asyncio.sleep(0)
+        await settle()
     assert [peer.connection.closed for peer in peers] == [True, False, False]
     for peer in peers[1:]:
         while peer.connection.is_busy():

@@ -7,7 +7,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -19,6 +19,7 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
+from tests.support.waiting import wait_until
 
 
 def listener(name: str = "PLAINTEXT", host: str = "127.0.0.1", port: int = 0, advertised: int = 0) -> ListenerConfig:
@@ -121,11 +122,6 @@ class ServerHarness:
         except ConnectionResetError:
             return True
 
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(5):
-            while not condition():  # noqa: ASYNC110 - there is no event to wait on
-                await asyncio.sleep(0)
-
 
 @pytest.fixture
 async def harness() -> AsyncIterator[ServerHarness]:
@@ -203,7 +199,7 @@ async def test_max_connections_rejects_until_a_connection_closes(harness: Server
     assert await harness.is_closed(await harness.connect(bound))
     assert (harness.server.connection_count, harness.server.accepted_count) == (2, 2)
     peers[0].close()
-    await harness.wait_until(lambda: harness.server.connection_count == 1)
+    await wait_until(lambda: harness.server.connection_count == 1)
     assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
     assert harness.server.accepted_count == 3
 
@@ -255,7 +251,7 @@ async def test_reserved_file_descriptors_are_not_used_for_connections(harness: S
     assert await harness.round_trip(peers[0], b"again") == frame(b"again")
     for peer in peers[1:]:
         peer.close()
-    await harness.wait_until(lambda: harness.server.connection_count == 1)
+    await wait_until(lambda: harness.server.connection_count == 1)
     assert await harness.round_trip(await harness.connect(bound), b"room") == frame(b"room")
 
 
@@ -282,7 +278,7 @@ async def test_drain_completes_only_requests_in_progress(harness: ServerHarness)
     idle, busy = await harness.connect(bound), await harness.connect(bound)
     await harness.round_trip(idle, b"hello")
     await harness.loop.sock_sendall(busy, frame(b"wait") + frame(b"never"))
-    await harness.wait_until(lambda: len(harness.echo.listener_names) == 2)
+    await wait_until(lambda: len(harness.echo.listener_names) == 2)
     harness.server.stop_accepting()
     draining = asyncio.ensure_future(harness.server.drain(60_000))
     assert await harness.is_closed(idle)
@@ -301,7 +297,7 @@ async def test_a_drain_ends_at_its_deadline(harness: ServerHarness) -> None:
     (bound,) = harness.open()
     peer = await harness.connect(bound)
     await harness.loop.sock_sendall(peer, frame(b"wait"))
-    await harness.wait_until(lambda: len(harness.echo.listener_names) == 1)
+    await wait_until(lambda: len(harness.echo.listener_names) == 1)
     harness.server.stop_accepting()
     await asyncio.wait_for(harness.server.drain(20), 5)
     assert harness.echo.gate.cancelled(), "closing the connection cancels its request"
@@ -358,7 +354,7 @@ async def test_stop_accepting_closes_throttled_sockets(harness: ServerHarness) -
     for _ in range(10):
         await harness.round_trip(await harness.connect(bound), b"hello")
     peer = await harness.connect(bound)
-    await harness.wait_until(lambda: bool(harness.rates.throttled_ms))
+    await wait_until(lambda: bool(harness.rates.throttled_ms))
     harness.server.stop_accepting()
     assert await harness.is_closed(peer)
 
@@ -379,7 +375,7 @@ async def test_listener_limit_and_inter_broker_exemption(harness: ServerHarness)
     for _ in range(3):
         assert await harness.round_trip(await harness.connect(inter_broker), b"broker") == frame(b"broker")
     open_peers[0].close()
-    await harness.wait_until(lambda: harness.server.connection_count == 4)
+    await wait_until(lambda: harness.server.connection_count == 4)
     assert await harness.is_closed(await harness.connect(external)), (
         "the broker-wide limit still applies to other listeners"
     )
@@ -405,4 +401,4 @@ async def test_idle_timeout_closes_a_client_that_stops_reading(harness: ServerHa
     (bound,) = harness.open(connections_max_idle_ms=30)
     harness.echo.execute = lambda data, context: [bytes(32 << 20)]
     await harness.round_trip(await harness.connect(bound), b"hello")
-    await harness.wait_until(lambda: harness.server.connection_count == 0)
+    await wait_until(lambda: harness.server.connection_count == 0)

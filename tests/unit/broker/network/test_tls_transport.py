@@ -28,6 +28,7 @@ from odradek.broker.security.tls import create_client_context, create_server_con
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
+from tests.support.waiting import settle, wait_until
 from tests.unit.broker.network.test_connection import EchoDispatcher, FakePageLoader, frame
 
 LISTENER = ListenerConfig("SSL", "SSL", "127.0.0.1", 9093, "127.0.0.1", 9093)
@@ -39,12 +40,6 @@ SERVER_CONFIG = {
     "ssl.keystore.certificate.chain": SERVER.certificate_pem,
 }
 CLIENT_CONFIG = {"ssl.truststore.type": "PEM", "ssl.truststore.certificates": CA.certificate_pem}
-
-
-async def wait_until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait on
-            await asyncio.sleep(0)
 
 
 class Server:
@@ -342,7 +337,6 @@ async def test_a_connection_can_be_closed_at_any_point_of_the_handshake(server: 
     with suppress(ssl.SSLWantReadError):
         client.ssl.do_handshake()
     client.socket.send(client.outgoing.read())
-    for _ in range(iterations):
-        await asyncio.sleep(0)
+    await settle(iterations)
     client.connection.close()
     await (await Client(server).handshake()).echo()  # it reuses the descriptor

@@ -15,7 +15,7 @@ from odradek.broker.partition.delivery import MAX_CONCURRENT_SEARCHES, MAX_SEARC
 from odradek.storage.errors import StorageFailure
 from tests.support.delivery_scheduler import DeliverySchedulerHarness
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, ScheduledTopicHarness
-from tests.unit.broker.api.fetch.test_handler import wait_until
+from tests.support.waiting import wait_until
 
 
 async def test_awaited_search_runs_first() -> None:

@@ -13,7 +13,7 @@ from odradek.broker.partition.manager import PartitionHosting
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost
-from tests.support.sim.groups import settle
+from tests.support.waiting import settle
 
 
 async def open_log(hosted: PartitionHost) -> InternalTopicLog:

@@ -18,7 +18,7 @@ from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import TopicPartition
 from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost
 from tests.support.recording_watcher import RecordingWatcher
-from tests.support.sim.groups import settle
+from tests.support.waiting import settle
 
 PID = 7
 T0 = TopicPartition("t", 0)
@@ -125,8 +125,7 @@ async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: Partition
     append(partition, b"a")
     partition.durability.begin_log_replacement()
     task = asyncio.create_task(end_transaction(appender))
-    for _ in range(3):
-        await asyncio.sleep(0)
+    await settle(3)
     assert not task.done() and partition.log.log_end_offset == 1
     partition.durability.end_log_replacement()
     await task

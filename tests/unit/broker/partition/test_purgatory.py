@@ -13,6 +13,7 @@ from odradek.broker.partition.purgatory import (
     DelayedOperation,
     Purgatory,
 )
+from tests.support.waiting import wait_until
 
 
 class RecordingOperation(DelayedOperation):
@@ -234,6 +235,4 @@ def tracked_operations(purgatory: Purgatory) -> set[DelayedOperation]:
 
 
 async def wait_until_expired(operation: RecordingOperation) -> None:
-    async with asyncio.timeout(5):
-        while operation.expired_at is None:  # noqa: ASYNC110 - there is no event to wait on
-            await asyncio.sleep(0)
+    await wait_until(lambda: operation.expired_at is not None, timeout_s=5)

@@ -15,6 +15,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.storage.env.clock import SystemRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import RemoteStorageError
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -73,9 +74,7 @@ async def test_a_copy_is_outdated_after_the_next_change(store: ObjectStore, tmp_
     await fence.check()
     shutil.copytree(tmp_path / "original", tmp_path / "copy")
     fence.start()
-    async with asyncio.timeout(30):
-        while not (tmp_path / "store" / "claims" / f"{2:020}").exists():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await wait_until((tmp_path / "store" / "claims" / f"{2:020}").exists)
     await fence.close()
     with pytest.raises(RemoteStorageError, match="take-over"):
         await open_fence(store, tmp_path / "copy").check()

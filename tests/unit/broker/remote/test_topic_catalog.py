@@ -20,6 +20,7 @@ from tests.support.batches import parse
 from tests.support.catalog import PARTITION, SEGMENT_RECORDS, CatalogHarness
 from tests.support.segment_files import segment_paths
 from tests.support.sim.logs import read_all
+from tests.support.waiting import settle
 
 Start = Callable[[], Awaitable[CatalogHarness]]
 
@@ -78,7 +79,7 @@ async def test_log_stays_bounded_and_keeps_the_latest_writers(start: Start, monk
         for _ in range(20):
             await broker.delete(segment := await broker.copy(1))
         highest_ids.append(segment.segment_id)
-        await broker.run_loop()
+        await settle(50)
         assert broker.log.segment_count == 1 and broker.log.log_end_offset - broker.log.log_start_offset <= 12
         broker = await start()
     assert list(broker.catalog.remote_log(PARTITION)) == [kept]
@@ -92,12 +93,12 @@ async def test_concurrent_changes_share_a_flush_and_are_invisible_until_it_ends(
     first = await broker.copy(0)
     segments = [broker.new_segment(0, PARTITION._replace(partition=index)) for index in range(1, 9)]
     await asyncio.gather(*map(broker.catalog.start_copy, segments))
-    await broker.run_loop()
+    await settle(50)
     broker.executors.is_blocked = lambda pool: True
     changes = asyncio.gather(
         broker.catalog.replace(removed=[first]), *(broker.catalog.replace(added=[s]) for s in segments)
     )
-    await broker.run_loop()
+    await settle(50)
     assert (list(broker.catalog.remote_logs()), changes.done()) == ([PARTITION], False)
     broker.catalog.abandon_copy(segments[0])
     assert not broker.catalog.garbage()
@@ -178,7 +179,7 @@ async def test_directory_failure_during_a_flush_protects_the_added_segment(start
     await broker.catalog.start_copy(segment := broker.new_segment(0))
     broker.executors.is_blocked = lambda pool: True
     change = asyncio.ensure_future(broker.catalog.replace(added=[segment]))
-    await broker.run_loop()
+    await settle(50)
     broker.fail(Path(broker.log.path).parent)
     with pytest.raises(RemoteStorageError):
         await change

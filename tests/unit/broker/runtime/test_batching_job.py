@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from odradek.broker.runtime.batching import BatchingJob
+from tests.support.waiting import settle
 
 
 class Job:
@@ -24,18 +25,13 @@ class Job:
         return [ValueError(item) if item % 2 else 2 * item for item in items]
 
 
-async def yield_to_loop(count: int = 5) -> None:
-    for _ in range(count):
-        await asyncio.sleep(0)
-
-
 async def test_items_submitted_during_a_run_share_the_next_run() -> None:
     job = Job()
     double = BatchingJob("doubles", job)
     tasks = [asyncio.create_task(double(0))]
-    await yield_to_loop()
+    await settle()
     tasks += [asyncio.create_task(double(number)) for number in (2, 4, 6)]
-    await yield_to_loop()
+    await settle()
     assert job.runs == [[0]]
     job.gate.set()
     assert await asyncio.gather(*tasks) == [0, 4, 8, 12]
@@ -55,7 +51,7 @@ async def test_failed_job_fails_its_batch_but_not_later_runs() -> None:
     job = Job()
     double = BatchingJob("doubles", job)
     tasks = [asyncio.create_task(double(0))]
-    await yield_to_loop()
+    await settle()
     tasks += [asyncio.create_task(double(number)) for number in (2, 4)]
     job.failure = OSError("simulated disk failure")
     job.gate.set()
@@ -69,11 +65,11 @@ async def test_cancelled_caller_withdraws_queued_item() -> None:
     job = Job()
     double = BatchingJob("doubles", job)
     tasks = [asyncio.create_task(double(0))]
-    await yield_to_loop()
+    await settle()
     tasks += [asyncio.create_task(double(number)) for number in (2, 4)]
-    await yield_to_loop()
+    await settle()
     tasks[1].cancel()
-    await yield_to_loop()
+    await settle()
     job.gate.set()
     outcomes = await asyncio.gather(*tasks, return_exceptions=True)
     assert [outcomes[0], outcomes[2]] == [0, 8] and isinstance(outcomes[1], asyncio.CancelledError)
@@ -84,9 +80,9 @@ async def test_cancellation_during_run_does_not_affect_others() -> None:
     job = Job()
     double = BatchingJob("doubles", job)
     tasks = [asyncio.create_task(double(number)) for number in (0, 2)]
-    await yield_to_loop()
+    await settle()
     tasks[0].cancel()
-    await yield_to_loop()
+    await settle()
     job.gate.set()
     assert await tasks[1] == 4
     assert job.runs == [[0, 2]]
@@ -97,10 +93,10 @@ async def test_job_still_runs_after_all_items_are_withdrawn() -> None:
     job = Job()
     double = BatchingJob("doubles", job)
     tasks = [asyncio.create_task(double(number)) for number in (0, 2)]
-    await yield_to_loop(1)
+    await settle(1)
     for task in tasks:
         task.cancel()
-    await yield_to_loop()
+    await settle()
     job.gate.set()
     assert await double(6) == 12
     assert job.runs[-1] == [6]

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from odradek.broker.runtime.batching import CoalescingJob
+from tests.support.waiting import settle
 
 
 class Job:
@@ -28,11 +29,6 @@ class Job:
         self.saved = snapshot
 
 
-async def yield_to_loop(count: int = 5) -> None:
-    for _ in range(count):
-        await asyncio.sleep(0)
-
-
 async def test_callers_during_a_run_share_the_next_run() -> None:
     job = Job()
     save = CoalescingJob(job)
@@ -45,9 +41,9 @@ async def test_callers_during_a_run_share_the_next_run() -> None:
         seen.append(job.saved >= version)
 
     tasks = [asyncio.create_task(change())]
-    await yield_to_loop()
+    await settle()
     tasks += [asyncio.create_task(change()) for _ in range(10)]
-    await yield_to_loop()
+    await settle()
     assert (job.runs, seen) == (1, [])
     job.gate.set()
     await asyncio.gather(*tasks)
@@ -61,7 +57,7 @@ async def test_failed_run_does_not_satisfy_waiting_callers() -> None:
     save = CoalescingJob(job)
     job.failures = [RuntimeError("first")]
     first = asyncio.create_task(save())
-    await yield_to_loop()
+    await settle()
     others = [asyncio.create_task(save()) for _ in range(2)]
     job.gate.set()
     with pytest.raises(RuntimeError):
@@ -74,7 +70,7 @@ async def test_cancelled_caller_does_not_affect_others() -> None:
     job = Job()
     save = CoalescingJob(job)
     tasks = [asyncio.create_task(save()) for _ in range(3)]
-    await yield_to_loop()
+    await settle()
     tasks[0].cancel()
     tasks[1].cancel()
     job.gate.set()

@@ -11,6 +11,7 @@ import pytest
 
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.errors import StorageFailure
+from tests.support.waiting import settle
 
 
 async def test_cancellation_waits_for_running_call() -> None:
@@ -26,8 +27,7 @@ async def test_cancellation_waits_for_running_call() -> None:
     task = asyncio.create_task(executors.run_io("dir", call))
     await asyncio.get_running_loop().run_in_executor(None, started.wait)
     task.cancel()
-    for _ in range(5):
-        await asyncio.sleep(0)
+    await settle(5)
     assert not task.done()
     release.set()
     with pytest.raises(asyncio.CancelledError):

@@ -27,6 +27,7 @@ from odradek.protocol.fast.fetch import decode_fetch_request
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, ReplicaState
 from tests.support.handlers import await_operation
 from tests.support.partition_host import NOW_MS, PartitionHost, request_context
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_delayed_fetch import fetch_partition, fetch_topic, slow_reads  # noqa: F401
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
@@ -36,7 +37,6 @@ from tests.unit.broker.api.fetch.test_handler import (
     offsets,
     partition_responses,
     to_message,
-    wait_until,
 )
 from tests.unit.broker.security.test_authorizer import ALICE, HOST, create_authorizer, parse_acls
 

@@ -22,6 +22,7 @@ from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.region import FileRegion
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
     Consumer,
@@ -29,7 +30,6 @@ from tests.unit.broker.api.fetch.test_handler import (
     offsets,
     partition_responses,
     to_message,
-    wait_until,
 )
 from tests.unit.broker.api.fetch.test_read_committed import begin_transaction, end_transaction
 
@@ -289,9 +289,7 @@ async def test_expired_fetch_returns_available_data(hosted: PartitionHost) -> No
     )
     pending_fetch = PendingFetch(fetcher, incremental_request(1, min_bytes=2 * BATCH_BYTES, max_wait_ms=1))
     partition.append(batch())
-    async with asyncio.timeout(5):
-        while not pending_fetch.responses:  # noqa: ASYNC110 - there is no event to wait on
-            await asyncio.sleep(0)
+    await wait_until(lambda: pending_fetch.responses, timeout_s=5)
     assert pending_fetch.responses == [reference.fetch_now(incremental_request(1, max_wait_ms=0), VERSION)]
 
 
@@ -381,7 +379,7 @@ async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost, expir
     if expires:
         pending_fetch.operation.expire()
     assert not pending_fetch.responses
-    await wait_until(lambda: bool(pending_fetch.responses))
+    await wait_until(lambda: pending_fetch.responses, timeout_s=5)
     assert [data.partition_index for data in partition_responses(pending_fetch.responses[0])] == list(indexes)
 
 
@@ -392,7 +390,7 @@ async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: Par
     topic = fetch_topic("a", *(fetch_partition(index, 0) for index in indexes))
     pending_fetch = PendingFetch(Fetcher(hosted), FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[topic]))
     partition.append(batch())
-    await wait_until(lambda: bool(pending_fetch.responses))
+    await wait_until(lambda: pending_fetch.responses, timeout_s=5)
     assert offsets(partition_responses(pending_fetch.responses[0])[0]) == [0]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -35,6 +34,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion, Region
 from tests.support.handlers import await_operation
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.waiting import settle, wait_until
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13
@@ -155,12 +155,6 @@ def create_partition(hosted: PartitionHost, name: str, batches: int, **options: 
     for _ in range(batches):
         partition.append(batch())
     return partition
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait on
-            await asyncio.sleep(0)
 
 
 # --- response contents ---
@@ -304,8 +298,7 @@ async def test_min_bytes_is_summed_across_partitions(consumer: Consumer) -> None
     )
     await wait_until(lambda: bool(first.waiters))
     first.append(batch())
-    for _ in range(5):
-        await asyncio.sleep(0)
+    await settle(5)
     assert not waiting.done()
     second.append(batch())
     response = await asyncio.wait_for(waiting, 5)

@@ -18,6 +18,7 @@ from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic
 from tests.support.large_requests import to_frame
 from tests.support.partition_host import request_context
+from tests.support.waiting import settle
 
 VERSION = 11
 INDEXES = range(PARTITIONS_PER_STEP + 10)
@@ -49,8 +50,7 @@ async def test_fetch_keeps_its_slot_while_it_reads(hosted, monkeypatch):
     server = Server(hosted)
     fetches = [server.fetch(INDEXES) for _ in range(MAX_LARGE_REQUESTS + 1)]
     handlers = asyncio.gather(*(fetch.handler for fetch in fetches))
-    for _ in range(50):
-        await asyncio.sleep(0)
+    await settle(50)
     assert len(server.requests) == MAX_LARGE_REQUESTS
     await handlers
     await get_run_queue().repeat(lambda: not all(fetch.outcome for fetch in fetches))

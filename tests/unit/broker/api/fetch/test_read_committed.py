@@ -11,6 +11,7 @@ from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from tests.support.partition_host import PartitionHost, request_context
+from tests.support.waiting import settle
 from tests.unit.broker.api.fetch.test_handler import BATCH_BYTES, Consumer, batch, offsets, partition_responses
 
 ONE_BATCH_LIMIT_BYTES = BATCH_BYTES + 10
@@ -71,8 +72,7 @@ async def test_transaction_marker_wakes_read_committed_fetch(hosted: PartitionHo
         )
         await asyncio.sleep(0)
         begin_transaction(partition, 5 + commit)
-        for _ in range(3):
-            await asyncio.sleep(0)
+        await settle(3)
         assert not waiting.done()
         end_transaction(partition, 5 + commit, commit=commit)
         data = await asyncio.wait_for(waiting, 5)

@@ -21,7 +21,8 @@ from odradek.storage.remote.layout import data_range, read_index_range
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
 from tests.support import batches
 from tests.support.partition_host import NOW_MS, PartitionHost
-from tests.support.remote_reader import TIERED, TieredHost, open_tiered_host, wait_for
+from tests.support.remote_reader import TIERED, TieredHost, open_tiered_host
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
     MAX_BYTES,
@@ -220,7 +221,7 @@ async def test_a_stuck_consumer_blocks_the_cache_only_until_its_lease_expires(
     fill(tiered, tiered.create("t"))
     assert offsets(await consumer.fetch_partition(("t", 0, 0), partition_max_bytes=1)) == [0]
     fetch = asyncio.ensure_future(consumer.fetch_partition(("t", 0, 2)))
-    await wait_for(lambda: tiered.stats.pending_reads)
+    await wait_until(lambda: tiered.stats.pending_reads)
     tiered.advance_seconds(cache.READ_LEASE_S / 2)
     assert offsets(await consumer.fetch_partition(("t", 0, 0), partition_max_bytes=1)) == [0]
     tiered.advance_seconds(cache.READ_LEASE_S / 2)
@@ -232,10 +233,10 @@ async def test_downloads_are_limited_by_the_thread_count_and_the_queue(tiered: T
     fill(tiered, tiered.create("t"), segments=8, size=1)
     tiered.store.is_open.clear()
     fetches = asyncio.gather(*(consumer.fetch_partition(("t", 0, offset)) for offset in range(8)))
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     assert (len(tiered.store.requests), tiered.stats.pending_reads) == (2, 3)
     tiered.configure(threads=4)
-    await wait_for(lambda: len(tiered.store.requests) == 4)
+    await wait_until(lambda: len(tiered.store.requests) == 4)
     tiered.store.is_open.set()
     assert [offsets(data) for data in await fetches] == [[offset] for offset in range(8)]
 
@@ -247,7 +248,7 @@ async def test_a_fetch_goes_before_queued_read_ahead(tiered: TieredHost, consume
     tiered.store.is_open.clear()
     await consume(consumer, 8, 1, partition_max_bytes=1)
     fetch = asyncio.ensure_future(consumer.fetch_partition(("t", 0, 78)))
-    await wait_for(lambda: tiered.stats.pending_reads)
+    await wait_until(lambda: tiered.stats.pending_reads)
     tiered.store.is_open.set()
     assert offsets(await fetch) == [78, 79]
     await tiered.settle()
@@ -259,7 +260,7 @@ async def test_the_fetch_quota_delays_downloads(tiered: TieredHost, consumer: Co
     await consume(consumer, 2)
     tiered.configure(max_bytes_per_second=1)
     fetch = asyncio.ensure_future(consumer.fetch_partition(("t", 0, 2)))
-    await wait_for(lambda: tiered.stats.pending_reads)
+    await wait_until(lambda: tiered.stats.pending_reads)
     assert await tiered.reader.timestamps.estimate_timestamp(tiered.host.manager.get("t", 0), 4) == NOW_MS
     assert tiered.stats.pending_reads == 1
     assert tiered.stats.fetch_throttle_seconds == 0
@@ -402,7 +403,7 @@ async def test_a_deletion_during_the_download_is_not_damage(
     fill(tiered, partition)
     tiered.store.is_open.clear()
     fetch = asyncio.ensure_future(consumer.fetch_partition(("t", 0, 0)))
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     if error is ErrorCode.OFFSET_OUT_OF_RANGE:
         partition.delete_records(4)
     else:
@@ -473,7 +474,7 @@ async def test_a_slow_consumer_cannot_keep_its_lease(tiered: TieredHost, consume
         offsets(await consumer.fetch_partition(("t", 0, 100)))
         offsets(await consumer.fetch_partition(("t", 0, offset), partition_max_bytes=1))
         tiered.advance_seconds(1)
-    await wait_for(lambda: any(request.position for request in tiered.store.data_requests))
+    await wait_until(lambda: any(request.position for request in tiered.store.data_requests))
 
 
 async def test_a_consumer_of_many_partitions_leaves_space_in_the_queue(tiered: TieredHost, consumer: Consumer) -> None:

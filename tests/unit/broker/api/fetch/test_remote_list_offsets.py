@@ -24,7 +24,8 @@ from odradek.protocol.messages.list_offsets import (
 from odradek.storage.remote.layout import data_range
 from tests.support import batches
 from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost
-from tests.support.remote_reader import TieredHost, open_tiered_host, wait_for
+from tests.support.remote_reader import TieredHost, open_tiered_host
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import Consumer
 from tests.unit.broker.api.fetch.test_list_offsets import NOT_FOUND, list_offsets
 from tests.unit.broker.api.fetch.test_read_committed import begin_transaction
@@ -154,7 +155,7 @@ async def test_shutdown_does_not_wait_for_a_hung_store(tiered: TieredHost) -> No
     tiered.upload(tiered.create("t"), [batch_at(0)])
     tiered.store.is_open.clear()
     lookup = asyncio.ensure_future(look_up(tiered, 0, timeout_ms=20_000))
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     api = Consumer(tiered.host).api
     api.remote_reader = tiered.reader
     api.stop()
@@ -170,7 +171,7 @@ async def test_a_bounded_number_of_partitions_is_searched_concurrently(tiered: T
     tiered.store.is_open.clear()
     entries = [("t", index, 0) for index in range(count)]
     request = asyncio.ensure_future(list_offsets(tiered.host, *entries, remote_reader=tiered.reader))
-    await wait_for(lambda: len(tiered.store.requests) == MAX_CONCURRENT_REMOTE_SEARCHES)
+    await wait_until(lambda: len(tiered.store.requests) == MAX_CONCURRENT_REMOTE_SEARCHES)
     tiered.store.is_open.set()
     assert await request == [(0, NOW_MS + index, 0, 0) for index in range(count)]
 
@@ -189,7 +190,7 @@ async def test_a_deletion_during_the_search_is_respected(tiered: TieredHost, cha
     partition.append(bytearray(batch_at(2)))
     tiered.store.is_open.clear()
     request = asyncio.ensure_future(look_up(tiered, 0))
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     if change == "delete topic":
         tiered.host.delete("t")
     else:
@@ -208,7 +209,7 @@ async def test_a_segment_that_leaves_the_local_log_during_the_search_is_searched
     partition.append(bytearray(batch_at(6)))
     tiered.store.is_open.clear()
     request = asyncio.ensure_future(look_up(tiered, NOW_MS + 5))
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     tiered.upload(partition)
     partition.append(bytearray(batch_at(7)))
     tiered.store.is_open.set()
@@ -222,7 +223,7 @@ async def test_the_fetch_quota_delays_a_search(tiered: TieredHost) -> None:
     assert await look_up(tiered, NOW_MS) == (0, NOW_MS, 0, 0)
     tiered.configure(max_bytes_per_second=1)
     request = asyncio.ensure_future(look_up(tiered, NOW_MS + 1))
-    await wait_for(lambda: tiered.stats.pending_reads or request.done())
+    await wait_until(lambda: tiered.stats.pending_reads or request.done())
     assert not request.done()
     tiered.configure(max_bytes_per_second=1 << 30)
     assert await request == (0, NOW_MS + 1, 1, 0)

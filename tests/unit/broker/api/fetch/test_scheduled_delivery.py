@@ -17,7 +17,8 @@ from odradek.broker.partition.partition import READ_COMMITTED
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, TOPIC, ScheduledTopicHarness
-from tests.unit.broker.api.fetch.test_handler import Consumer, offsets, wait_until
+from tests.support.waiting import settle, wait_until
+from tests.unit.broker.api.fetch.test_handler import Consumer, offsets
 from tests.unit.broker.api.fetch.test_read_committed import aborted, begin_transaction, end_transaction
 
 HOUR_MS = 3_600_000
@@ -151,8 +152,7 @@ async def test_min_bytes_counts_only_visible_records(broker: ScheduledTopicHarne
     poll_task = poll(consumer, min_bytes=size + 1)
     await wait_for_delayed_fetches(broker)
     await broker.produce(-1000)
-    for _ in range(10):
-        await asyncio.sleep(0)
+    await settle(10)
     assert not poll_task.done()
     broker.advance_ms(1250)
     async with asyncio.timeout(5):

@@ -23,7 +23,8 @@ from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import MAX_STEPS, MIN_STEPS
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, TOPIC, ScheduledTopicHarness
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.unit.broker.api.fetch.test_handler import Consumer, wait_until
+from tests.support.waiting import wait_until
+from tests.unit.broker.api.fetch.test_handler import Consumer
 from tests.unit.broker.api.fetch.test_scheduled_delivery import fetch_offsets, poll, wait_for_delayed_fetches
 
 HOUR_MS = 3_600_000

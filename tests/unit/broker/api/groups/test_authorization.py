@@ -11,7 +11,8 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from tests.support.sim.consumer_members import SimConsumer
-from tests.support.sim.groups import GroupRig, settle
+from tests.support.sim.groups import GroupRig
+from tests.support.waiting import settle
 from tests.unit.broker.coordinator.group.consumer.test_manager import make_rig
 from tests.unit.broker.security.test_authorizer import create_authorizer, parse_acls
 

@@ -9,8 +9,9 @@ from odradek.broker.coordinator.runtime.internal_topics import partition_for
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.leave_group import LeaveGroupRequest, MemberIdentity
 from odradek.protocol.messages.list_groups import ListGroupsRequest
-from tests.support.sim.groups import GroupRig, StorageDown, settle
+from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sim.members import heartbeat_request, join_request, leave_request, sync_request
+from tests.support.waiting import settle
 
 E = ErrorCode
 

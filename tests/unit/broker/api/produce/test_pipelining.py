@@ -15,11 +15,11 @@ from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
-from tests.support.gated_io import run_event_loop
 from tests.support.log_dir_moves import LogDirMoveHarness
 from tests.support.loop_clock import advance_loop_time
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID
 from tests.support.produce_pipeline import ProduceServer, produce, read_values
+from tests.support.waiting import settle
 
 FLUSHED = LogConfig(flush_messages=1)
 IDEMPOTENT = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0}
@@ -137,7 +137,7 @@ async def test_failed_fsync_fails_every_unflushed_request(server, peer, partitio
     with monkeypatch.context() as patch:
         patch.setattr(os, "fdatasync", fail)
         server.executors.release()
-        await run_event_loop()
+        await settle()
     await finish_flushes(server, peer)
     await peer.exchange(produce("t"))
     assert peer.results == [(0, 0)] + [(ErrorCode.KAFKA_STORAGE_ERROR, -1)] * 4
@@ -146,10 +146,10 @@ async def test_failed_fsync_fails_every_unflushed_request(server, peer, partitio
 async def test_connection_reset_cancels_the_waits_but_keeps_the_batches(server, peer, partition):
     peer.queue(produce("plain"), produce("t"), produce("t"))
     peer.write()
-    await run_event_loop()
+    await settle()
     assert len(partition.delayed_produces) == 2
     peer.socket.close()  # the unread response makes this a reset
-    await run_event_loop()
+    await settle()
     assert peer.connection.closed and not partition.delayed_produces
     await finish_flushes(server, server.connect())
     assert partition.log.high_watermark == 2

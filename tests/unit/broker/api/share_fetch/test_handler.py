@@ -43,15 +43,15 @@ from tests.support import batches
 from tests.support.fake_persister import FakePersister
 from tests.support.loop_clock import advance_loop_time
 from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.waiting import settle
 
 TOPIC_ID = topic_id_for("jobs")
 KEY = SharePartitionKey("workers", TOPIC_ID, 0)
 
 
-async def settle(seconds: float = 0) -> None:
+async def advance_and_settle(seconds: float = 0) -> None:
     advance_loop_time(seconds)
-    for _ in range(20):
-        await asyncio.sleep(0)
+    await settle()
 
 
 class Queue:
@@ -118,7 +118,7 @@ class Queue:
 
     async def start_fetch(self, member: str, *rows: Any, **fields: Any) -> asyncio.Task[Any]:
         task = self.tasks.spawn("fetch", self.fetch(member, *rows, **{"max_wait_ms": 100_000} | fields))
-        await settle()
+        await advance_and_settle()
         return task
 
     async def acknowledge(self, member: str, *rows: Any, **fields: Any) -> int:
@@ -139,7 +139,7 @@ async def queue(hosted: PartitionHost, request: pytest.FixtureRequest) -> AsyncI
 async def test_waiting_fetches_are_served_in_order_and_a_cancelled_one_acquires_nothing(queue: Queue) -> None:
     first, second = await queue.start_fetch("a"), await queue.start_fetch("b", max_records=1)
     first.cancel()
-    await settle()
+    await advance_and_settle()
     for _ in range(2):
         queue.append(2)
     assert await queue.fetch("c", max_wait_ms=100_000) == {0: [(2, 3, 1)]}
@@ -149,7 +149,7 @@ async def test_waiting_fetches_are_served_in_order_and_a_cancelled_one_acquires_
 async def test_a_fetch_that_needs_more_bytes_does_not_hold_back_others(queue: Queue) -> None:
     large, small = await queue.start_fetch("a", min_bytes=500), await queue.start_fetch("b")
     queue.append(1)
-    await settle()
+    await advance_and_settle()
     assert small.result() == {0: [(0, 0, 1)]} and not large.done()
     queue.append(100)
     assert await large == {0: [(1, 100, 1)]}
@@ -166,11 +166,11 @@ async def test_locks_expire_unless_they_are_renewed(queue: Queue) -> None:
     queue.append(4)
     await queue.fetch("a")
     waiting = await queue.start_fetch("b")
-    await settle(20)
+    await advance_and_settle(20)
     assert await queue.acknowledge("a", (0, 1, RENEW), is_renew_ack=True) == 0
-    await settle(11)
+    await advance_and_settle(11)
     assert waiting.result() == {0: [(2, 3, 2)]}
-    await settle(20)
+    await advance_and_settle(20)
     assert await queue.fetch("b") == {0: [(0, 1, 2)]}
     assert (queue.stats.expired_locks, queue.stats.redelivered_records, queue.stats.acquired_records) == (4, 4, 8)
 
@@ -180,7 +180,7 @@ async def test_acknowledgements_wait_for_their_write_and_share_the_next_one(queu
     await queue.fetch("a")
     queue.persister.gate.clear()
     pending = [asyncio.ensure_future(queue.acknowledge("a", (offset, offset, ACCEPT))) for offset in (0, 0, 1, 2)]
-    await settle()
+    await advance_and_settle()
     assert not any(task.done() for task in pending)
     queue.persister.gate.set()
     assert await asyncio.gather(*pending) == [0] * 4
@@ -207,8 +207,7 @@ async def test_a_large_acknowledgement_yields_and_is_applied_completely_or_not_a
     monkeypatch.setattr(slicing, "SLICE_NS", 0)
     rows = [(offset, offset, RELEASE if offset % 2 else ACCEPT) for offset in range(20)]
     acknowledge = asyncio.ensure_future(queue.acknowledge("a", *rows))
-    for _ in range(step):
-        await asyncio.sleep(0)
+    await settle(step)
     assert not acknowledge.done()
     if event == "expiry":
         advance_loop_time(60)
@@ -219,7 +218,7 @@ async def test_a_large_acknowledgement_yields_and_is_applied_completely_or_not_a
     error_code = await acknowledge
     assert (error_code == 0) == (step > 3)
     assert queue.stats.acknowledged_records[ACCEPT] == (0 if error_code else 10)
-    await settle(0.01)
+    await advance_and_settle(0.01)
     if event != "repeat":
         released = {offset for first, last, _ in (await queue.fetch("b"))[0] for offset in range(first, last + 1)}
         assert released == (set(range(21)) if error_code else {*range(1, 20, 2), 20})
@@ -244,10 +243,10 @@ async def test_a_failed_write_is_repeated_and_keeps_the_locks(queue: Queue) -> N
     assert await queue.acknowledge("a", (0, 1, ACCEPT, RELEASE)) == ErrorCode.COORDINATOR_NOT_AVAILABLE
     repeated = asyncio.ensure_future(queue.acknowledge("a", (0, 0, ACCEPT)))
     waiting = await queue.start_fetch("b")
-    await settle(RETRY_BACKOFF_S + 0.01)
+    await advance_and_settle(RETRY_BACKOFF_S + 0.01)
     assert repeated.result() == ErrorCode.COORDINATOR_NOT_AVAILABLE and not waiting.done()
     queue.persister.error = None
-    await settle(RETRY_BACKOFF_S + 0.01)
+    await advance_and_settle(RETRY_BACKOFF_S + 0.01)
     assert waiting.result() == {0: [(1, 1, 2)]}
     assert await queue.acknowledge("a", (2, 3, ACCEPT)) == 0
     assert queue.persister.states[KEY][2:4] == (1, 2)
@@ -258,7 +257,7 @@ async def test_an_unavailable_coordinator_delays_the_fetch_without_an_error(queu
     queue.persister.error = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     waiting = await queue.start_fetch("a", max_wait_ms=500)
     assert not waiting.done()
-    await settle(1)
+    await advance_and_settle(1)
     queue.persister.error = None
     assert (waiting.result(), await queue.fetch("a")) == ({}, {0: [(0, 0, 1)]})
 
@@ -347,7 +346,7 @@ async def test_a_member_whose_locks_hold_back_a_backlog_gets_an_early_response(q
     queue.append(1)
     await queue.fetch("a")
     holder, other = await queue.start_fetch("a"), await queue.start_fetch("b")
-    await settle(1)
+    await advance_and_settle(1)
     assert holder.result() == {} and not other.done()
     await queue.acknowledge("a", (0, 1999, ACCEPT))
     assert await other == {0: [(2000, 2000, 1)]}
@@ -394,8 +393,7 @@ async def test_many_partitions_are_loaded_read_and_released_in_steps(
     assert len(await queue.fetch("a")) == MANY - MAX_FETCH_READS
     await queue.acknowledge("a", share_session_epoch=-1)
     assert 0 < queue.stats.partition_count < MANY
-    for _ in range(MANY):
-        await asyncio.sleep(0)
+    await settle(MANY)
     assert (queue.stats.partition_count, len(queue.persister.writes)) == (0, MANY)
 
 
@@ -405,14 +403,13 @@ async def test_a_session_can_end_and_return_between_steps(queue: Queue, monkeypa
     fetch = asyncio.ensure_future(queue.fetch("a", partitions=range(MANY)))
     await asyncio.sleep(0)
     await queue.acknowledge("a", share_session_epoch=-1)
-    await settle()
+    await advance_and_settle()
     assert (await fetch, queue.stats.partition_count) == ({}, 0)
     await queue.fetch("b", partitions=range(MANY))
     await queue.acknowledge("b", share_session_epoch=-1)
     queue.append(1, MANY - 1)
     assert await queue.fetch("b", partitions=[MANY - 1], share_session_epoch=0) == {MANY - 1: [(0, 0, 1)]}
-    for _ in range(MANY):
-        await asyncio.sleep(0)
+    await settle(MANY)
     assert not queue.persister.writes  # the end of the first session has not released the new lock
 
 
@@ -443,5 +440,5 @@ async def test_sessions_and_their_partitions_are_limited(queue: Queue) -> None:
     assert [await queue.fetch(member) for member in "abc"] == [{}] * 3
     rejected = await queue.start_fetch("d", max_wait_ms=500)
     assert not rejected.done()
-    await settle(1)
+    await advance_and_settle(1)
     assert rejected.result() == ErrorCode.SHARE_SESSION_LIMIT_REACHED

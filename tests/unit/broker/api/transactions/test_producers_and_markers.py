@@ -31,7 +31,7 @@ from odradek.storage.errors import TooManyProducers
 from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost, request_context
-from tests.support.sim.groups import settle
+from tests.support.waiting import settle
 
 E = ErrorCode
 PRODUCER_ID = 7

@@ -10,6 +10,7 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta
 from odradek.config.views import LogConfig
 from odradek.storage.compaction.task import CleaningProgress
 from tests.support.log_cleaner import CleanerHarness
+from tests.support.waiting import settle
 from tests.unit.broker.background.cleaner.test_log_cleaner import SCHEDULED, block_workers, checkpoint_lines
 
 
@@ -42,7 +43,7 @@ async def test_topic_deletion_aborts_pass_and_removes_checkpoint_entry(harness: 
     delta = MetadataDelta(deleted_topics=(harness.hosted.current_image.topics_by_name["t"],))
     harness.hosted.delete("t")
     harness.cleaner.on_metadata_update(delta, harness.hosted.current_image)
-    await harness.run_loop(60)
+    await settle(60)
     assert not harness.cleaner.is_cleaning(tp)
     assert not harness.hosted.failed_dirs
     assert checkpoint_lines(harness, "stays") == ["stays 0 0"]
@@ -82,7 +83,7 @@ async def test_disabling_compaction_aborts_pass(harness: CleanerHarness, config:
     harness.cleaner.on_metadata_update(
         MetadataDelta(changed_configs=frozenset({(TOPIC_RESOURCE, "t")})), harness.hosted.current_image
     )
-    await harness.run_loop()
+    await settle()
     assert not harness.cleaner.is_cleaning(tp)
     assert harness.passes == []
 
@@ -93,7 +94,7 @@ async def test_progress_report_detects_disabled_compaction(harness: CleanerHarne
     await harness.scan()
     partition.log.config = LogConfig()
     harness.workers[0].report(CleaningProgress(1, 2, 3))
-    await harness.run_loop()
+    await settle()
     assert not harness.cleaner.is_cleaning(partition.tp)
 
 
@@ -150,10 +151,10 @@ async def test_close_during_swap_completes_swap(harness: CleanerHarness, step: i
     harness.executors.before = before
     await harness.scan()
     while harness.cleaner.is_cleaning(partition.tp):
-        await harness.run_loop()
+        await settle()
     assert harness.leftovers("t") == []
     assert [record.offset for record in harness.records("t")][-2:] == [58, 59]
-    await harness.run_loop()
+    await settle()
 
 
 async def test_log_that_replaces_a_cleaned_one_gets_no_checkpoint(harness: CleanerHarness) -> None:

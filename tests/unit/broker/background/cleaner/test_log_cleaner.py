@@ -20,6 +20,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.swap import SegmentSwap
 from tests.support.log_cleaner import COMPACT, CleanerHarness
 from tests.support.partition_host import NOW_MS
+from tests.support.waiting import settle
 
 SCHEDULED = replace(COMPACT, delivery_mode="scheduled")
 """Rejected by config validation but possible in stored metadata. A scheduled topic is never compacted."""
@@ -148,7 +149,7 @@ async def test_concurrent_passes_are_limited_and_share_memory_and_rate(harness: 
     assert first.request is not None
     assert first.request.task.dedupe_buffer_bytes == harness.config.dedupe_buffer_size // 2
     first.proceed()
-    await harness.run_loop(60)
+    await settle(60)
     assert second.rates[-1] == 1_000
     harness.config = harness.config._replace(threads=1, io_max_bytes_per_second=200.0)
     await harness.scan()
@@ -250,7 +251,7 @@ async def test_corrupt_log_is_marked_uncleanable_without_traceback(
     path.write_bytes(data)
     await harness.scan()
     while harness.cleaner.is_cleaning(partition.tp):
-        await harness.run_loop()
+        await settle()
     assert harness.leftovers("bad") == []
     assert harness.cleaner.stats.failed_pass_count == 1
     assert harness.hosted.logs.cleaner_checkpoint(partition.tp) is None

@@ -26,6 +26,7 @@ from odradek.storage.compaction.task import CleaningProgress
 from tests.support.log_cleaner import COMPACT, CleanerHarness
 from tests.support.partition_host import PartitionHost
 from tests.support.process_exit import wait_for_exit
+from tests.support.waiting import settle
 
 DEADLINE_S = 20
 
@@ -98,7 +99,7 @@ async def test_real_process_cleans_log(tmp_path: Path) -> None:
     await harness.cleaner.scan()
     async with asyncio.timeout(DEADLINE_S):
         while harness.cleaner.is_cleaning(partition.tp):
-            await harness.run_loop()
+            await settle()
     assert [record.offset for record in harness.records("t")] == list(range(1_180, 1_200))
     assert harness.leftovers("t") == []
     assert 1 < partition.log.segment_count < before

@@ -15,6 +15,7 @@ from tests.support.log_dir_moves import (
     normalized_dir_names,
     read_log_bytes,
 )
+from tests.support.waiting import settle
 
 
 async def test_topic_deletion_aborts_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:
@@ -78,7 +79,7 @@ async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarne
     new = harness.create("t", paths[0])
     before = read_log_bytes(new)
     request = asyncio.ensure_future(harness.moves.alter(new.tp, str(paths[1])))
-    await harness.run_loop()
+    await settle(50)
     harness.executors.is_blocked = lambda pool: False
     harness.executors.release(len(harness.executors.waiting))
     await request
@@ -94,11 +95,11 @@ async def test_topic_deletion_at_any_point_removes_both_logs(
     partition = harness.create("t", paths[0])
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(loop_iterations)
+    await settle(loop_iterations)
     harness.host.delete("t")
     harness.moves.abort_obsolete_moves()
     await harness.run_until(lambda: not harness.moves.active_moves())
-    await harness.run_loop()
+    await settle(50)
     assert harness.host.failed_dirs == [] and not harness.logs.logs and not harness.logs.future_logs
     assert {*normalized_dir_names(paths[0]), *normalized_dir_names(paths[1])} == {"t-0-delete"}
     assert cleaner_pause_count(harness, "t") == 0
@@ -113,11 +114,11 @@ async def test_directory_failure_at_any_point_leaves_at_most_one_served_log(
     before = read_log_bytes(partition)
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(loop_iterations)
+    await settle(loop_iterations)
     was_in_failed_dir = harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[failing]
     harness.fail(paths[failing])
     await harness.run_until(lambda: not harness.moves.active_moves())
-    await harness.run_loop()
+    await settle(50)
     served = harness.host.manager.find(partition.tp)
     assert (served is None) == was_in_failed_dir
     if served is not None:
@@ -145,7 +146,7 @@ async def test_corrupt_log_is_retried_and_logged_once(
         await harness.run_until(lambda: move.last_error)
         harness.clock.wall_ms += 1_001
         harness.moves.reconfigure(CONFIG)
-        await harness.run_loop()
+        await settle(50)
     assert "cannot copy" in move.last_error and harness.moves.failing_count == 1
     assert caplog.text.count("move delayed by error") == 1
     assert harness.host.failed_dirs == []

@@ -24,6 +24,7 @@ from tests.support.log_dir_moves import (
     read_log_bytes,
 )
 from tests.support.partition_host import NOW_MS
+from tests.support.waiting import settle
 
 
 async def test_move_preserves_data_and_offsets(harness: LogDirMoveHarness, paths: list[Path]) -> None:
@@ -70,7 +71,7 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
     await harness.moves.alter(partition.tp, str(paths[1]))
     appended = 50
     while harness.moves.active_moves():
-        await harness.run_loop(5)
+        await settle(5)
         if partition.durability.has_append_capacity:
             assert harness.append(partition) == appended
             appended += 1
@@ -104,13 +105,13 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
 
 async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], config=LogConfig(flush_messages=1))
-    await harness.run_loop()
+    await settle(50)
     harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     harness.append(partition)
     acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(500)
+    await settle(500)
     assert harness.assigned == [] and not acknowledged.done()
     harness.executors.is_blocked = lambda pool: False
     harness.executors.release(len(harness.executors.waiting))
@@ -125,10 +126,10 @@ async def test_in_flight_flush_delays_renames(harness: LogDirMoveHarness, paths:
     partition = harness.create("t", paths[0])
     harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     flush = asyncio.ensure_future(harness.disk.flusher.flush(partition))
-    await harness.run_loop()
+    await settle(50)
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(500)
+    await settle(500)
     assert harness.assigned and normalized_dir_names(paths[0]) == ["t-0"]
     harness.executors.is_blocked = lambda pool: False
     harness.executors.release(len(harness.executors.waiting))
@@ -217,11 +218,11 @@ async def test_zero_rate_limit_stalls_move_until_raised(harness: LogDirMoveHarne
     harness.moves.reconfigure(CONFIG._replace(max_bytes_per_second=0, chunk_bytes=1000))
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_loop(300)
+    await settle(300)
     move = harness.get_move(partition)
     assert 0 < move.copier.copied_bytes <= 1000
     harness.clock.wall_ms += 3_600_000
-    await harness.run_loop(300)
+    await settle(300)
     assert move.copier.copied_bytes <= 1000
     harness.moves.reconfigure(CONFIG)
     await harness.run_until(lambda: not harness.moves.active_moves())
@@ -236,7 +237,7 @@ async def test_copy_rate_matches_limit(harness: LogDirMoveHarness, paths: list[P
     move = harness.get_move(partition)
     start_ms = harness.clock.wall_ms
     for _ in range(100):
-        await harness.run_loop(30)
+        await settle(30)
         harness.clock.wall_ms += 10
         harness.moves.reconfigure(CONFIG._replace(max_bytes_per_second=20_000, chunk_bytes=1000))  # wakes the worker
     seconds = (harness.clock.wall_ms - start_ms) / 1000

@@ -22,6 +22,7 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, normalized_dir_names
+from tests.support.waiting import settle
 
 
 async def test_repeated_request_is_idempotent(harness: LogDirMoveHarness, paths: list[Path]) -> None:
@@ -80,7 +81,7 @@ async def test_future_log_recovery_point_is_checkpointed_after_flush(
     for _ in range(3):
         await harness.run_until(lambda: harness.executors.waiting)
         harness.executors.release()
-        await harness.run_loop()
+        await settle(50)
     await harness.checkpoints.checkpoint_if_requested()
     durable = harness.logs.future_logs[partition.tp].log.recovery_point
     assert durable > 0
@@ -94,7 +95,7 @@ async def test_redirect_waits_for_running_step(harness: LogDirMoveHarness, paths
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_until(lambda: harness.executors.waiting)
     redirected = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[2])))
-    await harness.run_loop()
+    await settle(50)
     assert not redirected.done(), "the running step still owns the future log"
     harness.executors.release()
     await redirected
@@ -149,7 +150,7 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
             harness.executors.release()
     end = partition.log.log_end_offset
     request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[0])))
-    await harness.run_loop()
+    await settle(50)
     harness.executors.is_blocked = lambda pool: False
     harness.executors.release(len(harness.executors.waiting))
     await request

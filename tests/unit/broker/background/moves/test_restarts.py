@@ -9,6 +9,7 @@ import pytest
 
 from odradek.config.views import LogConfig
 from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
+from tests.support.waiting import settle
 
 
 async def test_move_resumes_after_restart(paths: list[Path]) -> None:
@@ -24,7 +25,7 @@ async def test_move_resumes_after_restart(paths: list[Path]) -> None:
         harness.executors.release()
     await harness.run_until(lambda: harness.executors.waiting)
     stopping = asyncio.ensure_future(harness.moves.close())
-    await harness.run_loop()
+    await settle(50)
     assert not stopping.done()
     harness.executors.release()
     await stopping

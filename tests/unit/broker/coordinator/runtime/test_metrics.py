@@ -10,8 +10,9 @@ from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_del
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 from tests.support.sim.consumer_members import SimConsumer
-from tests.support.sim.groups import NODE_ID, GroupRig, MemoryLog, settle, topic_image
+from tests.support.sim.groups import NODE_ID, GroupRig, MemoryLog, topic_image
 from tests.support.sim.members import join_request
+from tests.support.waiting import settle
 
 
 def make_rig() -> GroupRig:

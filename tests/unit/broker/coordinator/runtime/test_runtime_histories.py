@@ -16,7 +16,8 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, Coo
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TransactionalWrite
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.protocol.errors import ErrorCode
-from tests.support.sim.groups import FakeTaskSpawner, MemoryLog, StorageDown, settle
+from tests.support.sim.groups import FakeTaskSpawner, MemoryLog, StorageDown
+from tests.support.waiting import settle
 
 
 class RecordingShard:
@@ -103,7 +104,7 @@ class History:
         if self.log.stall is not None:
             self.log.stall.set()
         self.log.stall = None
-        await settle()
+        await settle(12)
         await asyncio.wait_for(asyncio.gather(*self.responses.values(), return_exceptions=True), 5)
 
     def check(self) -> None:

@@ -24,8 +24,9 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionState,
 )
 from odradek.storage.types import TopicPartition
-from tests.support.sim.groups import StorageDown, settle
+from tests.support.sim.groups import StorageDown
 from tests.support.sim.transactions import TransactionRig, WrittenData
+from tests.support.waiting import settle
 
 IDS = ("x", "y")
 TIMEOUT_MS = 2_000
@@ -111,7 +112,7 @@ class History:
             with contextlib.suppress(CoordinatorError):
                 await self._send_request(name, key, tp, number, kind)
         if kind:
-            await settle()
+            await settle(12)
 
     async def _send_request(self, name: str, key: str, tp: TopicPartition, number: int, kind: int) -> None:
         producers = self.producers[key]

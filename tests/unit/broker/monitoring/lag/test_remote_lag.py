@@ -11,7 +11,8 @@ from odradek.broker.remote import timestamps
 from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.builder import build_batch
 from tests.support.partition_host import NOW_MS
-from tests.support.remote_reader import TieredHost, open_tiered_host, wait_for
+from tests.support.remote_reader import TieredHost, open_tiered_host
+from tests.support.waiting import wait_until
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 
@@ -60,7 +61,7 @@ async def test_a_slow_store_does_not_delay_local_lookups(
     tiered.store.is_open.clear()
     harness.commit("remote", "t", 70)
     await harness.refresh()
-    await wait_for(lambda: tiered.store.requests)
+    await wait_until(lambda: tiered.store.requests)
     harness.host.create("u")
     harness.produce("u", timestamp=NOW_MS - 5000)
     harness.commit("local", "u", 0)

@@ -27,7 +27,8 @@ from odradek.protocol.stored.consumer_protocol import (
 )
 from odradek.protocol.stored.framing import encode_versioned
 from tests.support.sim.consumer_members import SimConsumer
-from tests.support.sim.groups import GroupRig, settle
+from tests.support.sim.groups import GroupRig
+from tests.support.waiting import settle
 
 CONFIG = ConsumerGroupConfig(defaults=PerGroupConfig(45_000, 5_000, 0))
 
