@@ -6,7 +6,6 @@ A record's value contains its due time, so consumers can detect early delivery. 
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 
 from tests.crash.workloads import RECONNECT_CONFIG, Workload, create_consumer
 from tests.support.broker import BrokerProcess
+from tests.support.clocks import now_ms
 
 # Exceeds the in-flight request limit, but is small enough to be acknowledged before the records are due.
 IN_FLIGHT_RECORDS = 10
@@ -32,10 +32,6 @@ class RecordLocation(NamedTuple):
     topic: str
     partition: int
     offset: int
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 class AcknowledgedRecords:

@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.records.control import build_marker
-from tests.support.partition_host import NOW_MS
+from tests.support.clocks import NOW_MS
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_model import StoredBatch
 from tests.support.sim.moving_broker import (

@@ -16,7 +16,7 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from tests.crash.test_log_crashes import FixedClock
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import (
     NOW,
@@ -59,7 +59,7 @@ class SimulatedDisk:
     def _open(self, fs, root: str, config: LogConfig, *, clean: bool = False) -> PartitionLog:
         return PartitionLog.open(
             fs,
-            FixedClock(),
+            ManualClock(),
             SeededRng(1),
             os.path.join(root, "t-0"),
             TP,

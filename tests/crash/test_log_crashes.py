@@ -22,6 +22,7 @@ from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.partition_log import PartitionLog
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
@@ -42,17 +43,6 @@ def _disable_fsync(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
-class FixedClock:
-    def __init__(self, now_ms: int = NOW) -> None:
-        self.now = now_ms
-
-    def now_ms(self) -> int:
-        return self.now
-
-    def monotonic_ns(self) -> int:
-        return 0
-
-
 class Guarantees:
     """The offsets acknowledged as appended and as flushed."""
 
@@ -67,7 +57,7 @@ def open_log(fs, root: str, *, clean: bool = False, config: LogConfig = CONFIG) 
     log_start_offset = read_offsets(fs, os.path.join(root, LOG_STARTS)).get(TP, 0)
     return PartitionLog.open(
         fs,
-        FixedClock(),
+        ManualClock(),
         SeededRng(1),
         os.path.join(root, "t-0"),
         TP,
@@ -174,7 +164,7 @@ def check_recovered_log(root: str, guarantees: Guarantees, reference: list[bytes
     end = log.log_end_offset
     append(log, timestamp=NOW + end, epoch=max(log.latest_epoch, 1))
     log.close()
-    reopened = PartitionLog.open(fs, FixedClock(), SeededRng(2), log.path, TP, CONFIG, clean=True)
+    reopened = PartitionLog.open(fs, ManualClock(), SeededRng(2), log.path, TP, CONFIG, clean=True)
     assert reopened.log_end_offset == end + 1, context
     reopened.close_without_flush()
 

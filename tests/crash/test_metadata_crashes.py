@@ -21,7 +21,7 @@ from odradek.protocol.stored.cluster import TopicRecord
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import ManualClock
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import SEED, sampled

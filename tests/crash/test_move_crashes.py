@@ -23,8 +23,8 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import append, batch, batch_headers
 from tests.support.sim.moves import begin_move, catch_up
 from tests.support.sim.rng import SeededRng
@@ -62,7 +62,7 @@ class Broker:
         self.assigned_dir = assigned_dir  # according to the metadata
         self.flushed = flushed  # all records below this offset must survive a crash
         self.fs = fs
-        self.manager = LogManager(fs, SimulatedClock(), SeededRng(1), [str(root / dir_name) for dir_name in DIR_NAMES])
+        self.manager = LogManager(fs, ManualClock(), SeededRng(1), [str(root / dir_name) for dir_name in DIR_NAMES])
         self.manager.open_dirs(1)
 
     def load(self) -> None:

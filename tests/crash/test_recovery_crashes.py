@@ -22,6 +22,7 @@ from odradek.protocol.records.control import build_marker
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all
 from tests.support.sim.rng import SeededRng
@@ -40,14 +41,6 @@ def _disable_fsync(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
-class FixedClock:
-    def now_ms(self) -> int:
-        return NOW
-
-    def monotonic_ns(self) -> int:
-        return 0
-
-
 class Case:
     """A builder for a partition directory, and its checkpointed recovery point."""
 
@@ -59,7 +52,7 @@ class Case:
         """Open the log as after an unclean shutdown."""
         return PartitionLog.open(
             fs,
-            FixedClock(),
+            ManualClock(),
             SeededRng(1),
             os.path.join(root, "t-0"),
             TP,
@@ -74,7 +67,7 @@ def segment_path(root: str, base: int, extension: str) -> str:
 
 def create_transactional_log(root: str) -> PartitionLog:
     log = PartitionLog.open(
-        PosixFileSystem(), FixedClock(), SeededRng(1), os.path.join(root, "t-0"), TP, CONFIG, clean=True
+        PosixFileSystem(), ManualClock(), SeededRng(1), os.path.join(root, "t-0"), TP, CONFIG, clean=True
     )
     log.assign_epoch(0)
     for producer_id in range(8):

@@ -19,7 +19,7 @@ from odradek.storage.compaction.task import CleaningResult
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.swap import remove_temp_files
-from tests.crash.test_log_crashes import FixedClock
+from tests.support.clocks import ManualClock
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_batches, stored_records
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append_marker, read_all
@@ -47,7 +47,7 @@ def _disable_fsync(monkeypatch):
 def open_log(fs, root: str, *, clean: bool, end_offset: int = LOG_END) -> PartitionLog:
     return PartitionLog.open(
         fs,
-        FixedClock(),
+        ManualClock(),
         SeededRng(1),
         os.path.join(root, "t-0"),
         TP,
@@ -105,7 +105,7 @@ def check(root: str, expected, final: bytes, context: str) -> None:
     fs = PosixFileSystem()
     log = check_content(root, expected, context)
     for _ in range(3):
-        clean(log, fs, FixedClock())
+        clean(log, fs, ManualClock())
     assert latest_values(log) == expected, context
     assert stored_records(read_all(log)) == stored_records(final), context
     log.close_without_flush()
@@ -138,11 +138,11 @@ def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
     log = open_log(fs, str(root), clean=True)
     expected = latest_values(log)
     before = fs.calls
-    result = clean(log, fs, FixedClock())
+    result = clean(log, fs, ManualClock())
     calls = fs.calls
     assert len(result.groups) > 2
-    clean(log, fs, FixedClock())
-    clean(log, fs, FixedClock())
+    clean(log, fs, ManualClock())
+    clean(log, fs, ManualClock())
     final = read_all(log)
     assert latest_values(log) == expected
     log.close_without_flush()
@@ -152,7 +152,7 @@ def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
         fs = CrashFS(str(attempt), crash_at=crash_at)
         log = open_log(fs, str(attempt), clean=True)
         with pytest.raises(SimulatedCrash):
-            clean(log, fs, FixedClock())
+            clean(log, fs, ManualClock())
         for seed in range(SEED, SEED + SEEDS_PER_CALL):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
@@ -168,7 +168,7 @@ def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
     posix = PosixFileSystem()
     log = open_log(posix, str(root), clean=True)
     expected = latest_values(log)
-    result = run_cleaning(plan_cleaning(log, NOW), posix, FixedClock())
+    result = run_cleaning(plan_cleaning(log, NOW), posix, ManualClock())
     swap = log.compaction.plan_swap(result.groups[1], result.truncation_count)
     for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit)[:steps]:
         step()
@@ -182,7 +182,7 @@ def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
     fs = CrashFS(str(uninterrupted))
     log = open_log(fs, str(uninterrupted), clean=False)
     for _ in range(3):
-        clean(log, fs, FixedClock())
+        clean(log, fs, ManualClock())
     final = read_all(log)
     log.close_without_flush()
     for crash_at in range(fs.calls):
@@ -215,7 +215,7 @@ def test_multi_segment_group_is_installed_atomically(tmp_path, monkeypatch):
         saved.write_crash_image(attempt, 1)
         fs = CrashFS(attempt, crash_at=crash_at)
         log = open_log(fs, attempt, clean=True)
-        result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, FixedClock())
+        result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, ManualClock())
         (group, *_) = result.groups
         assert not {segment.base_offset for segment in group.segments[1:]} & {
             segment.base_offset for segment in group.sources
@@ -257,7 +257,7 @@ def test_crash_while_discarding_staged_group_keeps_old_segments(tmp_path, monkey
         fs = CrashFS(attempt)
         log = open_log(fs, attempt, clean=True)
         expected = latest_values(log)
-        result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, FixedClock())
+        result = run_cleaning(plan_cleaning(log, NOW)._replace(segment_bytes=1500), fs, ManualClock())
         assert len(result.groups[0].segments) > 1
         swap, *later_swaps = (log.compaction.plan_swap(group, result.truncation_count) for group in result.groups)
         for later in later_swaps:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -11,14 +10,11 @@ from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.broker import BrokerProcess
+from tests.support.clocks import now_ms
 from tests.support.raw_client import RawClient, fetch_row, fetch_values
 
 CLOCK_UNCERTAINTY_MS = 250
 MAX_WAIT_MS = 30_000
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def batch_due_in(delay_ms: int) -> bytes:

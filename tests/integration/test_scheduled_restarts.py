@@ -12,8 +12,8 @@ from tests.integration.conftest import address
 from tests.support import batches, log_dirs
 from tests.support.admin import delete_records
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.clocks import ShiftedClock, now_ms
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
-from tests.support.shifted_clock import ShiftedClock
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
@@ -21,10 +21,6 @@ HOUR_MS = 3_600_000
 UNCERTAINTY_MS = 100
 PROPERTIES = {"odradek.log.delivery.clock.uncertainty.ms": str(UNCERTAINTY_MS)}
 TOPIC = "later"
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def produce_delayed(client: RawClient, delay_ms: int, partition: int = 0, size: int = 10) -> int:

@@ -12,10 +12,10 @@ import pytest
 from tests.integration.conftest import address, check_health
 from tests.support import batches
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.clocks import ShiftedClock
 from tests.support.groups import RawClassicMember, describe, find_coordinator, subscription
 from tests.support.offsets import fetch_committed
 from tests.support.raw_client import RawClient
-from tests.support.shifted_clock import ShiftedClock
 from tests.support.transactional_producer import RawProducer, find_transaction_coordinator, wait_for_markers
 from tests.support.transactions import read_committed
 

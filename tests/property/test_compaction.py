@@ -27,8 +27,9 @@ from odradek.protocol.records.record import Record, iter_records
 from odradek.storage.compaction.offset_map import SLOT_BYTES
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
+from tests.support.clocks import ManualClock
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, clean
-from tests.support.sim.logs import NOW, TP, append_marker, offset_for_timestamp, read_all
+from tests.support.sim.logs import TP, append_marker, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sized
 
@@ -62,17 +63,6 @@ def random_steps(rand: random.Random) -> Iterator[tuple[str, int, int]]:
     for _ in range(STEPS):
         (kind,) = rand.choices([*STEP_WEIGHTS], [*STEP_WEIGHTS.values()])
         yield kind, rand.randint(0, 4), rand.choice((2, 3, 5, 9, 12, 100))
-
-
-class Clock:
-    def __init__(self) -> None:
-        self.now = NOW
-
-    def now_ms(self) -> int:
-        return self.now
-
-    def monotonic_ns(self) -> int:
-        return 0
 
 
 @dataclass
@@ -111,7 +101,7 @@ class Driver:
         self.root = root
         self.rand = rand
         self.fs = PosixFileSystem()
-        self.clock = Clock()
+        self.clock = ManualClock()
         self.model = Model()
         self.log = self.open(clean=True)
 
@@ -141,7 +131,7 @@ class Driver:
         elif kind == "roll":
             self.log.roll()
         elif kind == "time":
-            self.clock.now += amount * DELETE_RETENTION_MS // 9
+            self.clock.wall_ms += amount * DELETE_RETENTION_MS // 9
         elif kind == "clean":
             self.clean(slots=amount)
         else:
@@ -163,7 +153,7 @@ class Driver:
         rand = self.rand
         value = None if rand.random() < 0.2 else rand.randbytes(rand.randint(0, 60))
         key = b"%d" % (rand.randint(0, 5) if rand.random() < 0.8 else rand.randint(6, 40))
-        return key, value, [("h", rand.randbytes(3))], self.clock.now + rand.randint(-40, 40)
+        return key, value, [("h", rand.randbytes(3))], self.clock.now_ms() + rand.randint(-40, 40)
 
     def stored_at(self, offset: int) -> bytes:
         result = self.log.read(offset, max_bytes=1, max_offset=self.log.log_end_offset, min_one_batch=True)
@@ -198,10 +188,10 @@ class Driver:
             if offset < result.groups[-1].sources[-1].base_offset and offset in self.model.aborted:
                 assert offset not in seen, offset
             if record.value is None and offset in seen:
-                self.model.delete_horizons.setdefault(offset, self.clock.now + DELETE_RETENTION_MS)
+                self.model.delete_horizons.setdefault(offset, self.clock.now_ms() + DELETE_RETENTION_MS)
 
     def has_expired(self, offset: int) -> bool:
-        return self.model.delete_horizons.get(offset, self.clock.now + 1) <= self.clock.now
+        return self.model.delete_horizons.get(offset, self.clock.now_ms() + 1) <= self.clock.now_ms()
 
     def check(self) -> list[Record]:
         """Compare everything stored with the model; return the data records."""

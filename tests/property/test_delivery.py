@@ -26,8 +26,8 @@ from odradek.storage.delivery.search import PendingBatchSearch
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS
-from tests.support.sim.log_simulation import SimulatedClock
 from tests.support.sim.logs import TP, batch
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sized
@@ -65,7 +65,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         super().__init__()
         self.root = tempfile.mkdtemp(prefix="odradek-delivery-")
         self.fs = CrashFS(self.root)
-        self.clock = SimulatedClock()
+        self.clock = ManualClock()
         self.config = CONFIG
         self.batches: list[Batch] = []
         self.end = 0
@@ -127,12 +127,12 @@ class DeliveryStateMachine(RuleBasedStateMachine):
 
     @rule(delay=delays, count=st.integers(1, 3), size=st.sampled_from([1, 1, 150]))
     def append(self, delay: int, count: int, size: int) -> None:
-        self._append(self.clock.now + delay, count, b"v" * size)
+        self._append(self.clock.now_ms() + delay, count, b"v" * size)
 
     @rule(delays=st.lists(delays, min_size=5, max_size=20))
     def append_many(self, delays: list[int]) -> None:
         for delay in delays:
-            self._append(self.clock.now + delay, 1, b"v")
+            self._append(self.clock.now_ms() + delay, 1, b"v")
 
     @rule(time=st.sampled_from([0, LONG_MAX - 10]))
     def append_extreme_timestamp(self, time: int) -> None:
@@ -143,7 +143,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         largest = max((entry.time for entry in self._stored_batches()), default=-1)
         config = self.log.config
         expect_rejection = config.is_scheduled and (
-            (0 <= config.delivery_max_delay_ms < newest - self.clock.now)
+            (0 <= config.delivery_max_delay_ms < newest - self.clock.now_ms())
             or (config.delivery_schedule_monotonic and newest < largest)
         )
         try:
@@ -163,47 +163,47 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         self.replicate_one(delay, gap)
 
     def replicate_one(self, delay: int, gap: int) -> None:
-        records = batch(timestamp=self.clock.now + delay)
+        records = batch(timestamp=self.clock.now_ms() + delay)
         base = self.end + gap
         records[:8] = base.to_bytes(8, "big")
         self.log.append(records, leader_epoch=0, origin=AppendOrigin.REPLICATION)
-        self._record_batch(Batch(base, base, self.clock.now + delay))
+        self._record_batch(Batch(base, base, self.clock.now_ms() + delay))
 
     def _record_batch(self, entry: Batch) -> None:
         self.batches.append(entry)
         self.end = entry.last + 1
         self.log.advance_high_watermark(self.end)
-        self.check_watermark(self.clock.now)
+        self.check_watermark(self.clock.now_ms())
 
     # --- clock and watermark ---
 
     @rule(ms=st.sampled_from([1, 50, 250, 1000, 5000, 30_000]))
     def wait(self, ms: int) -> None:
-        self.clock.now += ms
+        self.clock.wall_ms += ms
 
     @precondition(lambda self: self.log.delivery is not None and self.log.delivery.pending_timestamp is not None)
     @rule(ms=st.sampled_from([-1, 0]))
     def wait_for_pending_batch(self, ms: int) -> None:
         due_ms = self.log.delivery.pending_timestamp + self.config.delivery_clock_uncertainty_ms
         if due_ms < 1 << 60:
-            self.clock.now = due_ms + ms
+            self.clock.wall_ms = due_ms + ms
             self.advance_to_the_end()
 
     @rule(ms=st.sampled_from([1, 1000, 60_000]))
     def set_clock_back(self, ms: int) -> None:
-        self.clock.now -= ms
+        self.clock.wall_ms -= ms
 
     @precondition(lambda self: self.log.delivery is not None)
     @rule()
     def advance(self) -> None:
         before = self.log.delivery.watermark
-        assert self.log.delivery.advance(self.clock.now) is (self.log.delivery.watermark > before)
-        self.check_watermark(self.clock.now)
+        assert self.log.delivery.advance(self.clock.now_ms()) is (self.log.delivery.watermark > before)
+        self.check_watermark(self.clock.now_ms())
 
     @precondition(lambda self: self.log.delivery is not None)
     @rule()
     def advance_to_the_end(self) -> None:
-        now = self.clock.now
+        now = self.clock.now_ms()
         lowest, highest = self.expected_watermark_range(now)
         self.log.delivery.advance(now)
         while (search := self.log.delivery.plan_search(now)) is not None:
@@ -217,7 +217,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.log.delivery is not None)
     @rule()
     def plan(self) -> None:
-        search = self.log.delivery.plan_search(self.clock.now)
+        search = self.log.delivery.plan_search(self.clock.now_ms())
         if search is not None:
             self.searches.append((search.run(), search, self.config.delivery_clock_uncertainty_ms))
 
@@ -228,7 +228,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         self.log.delivery.apply_search_result(search, result)
         # The uncertainty may have changed since the search was created.
         extra_uncertainty_ms = self.config.delivery_clock_uncertainty_ms - uncertainty_ms
-        self.check_watermark(max(self.clock.now, search.now_ms + extra_uncertainty_ms))
+        self.check_watermark(max(self.clock.now_ms(), search.now_ms + extra_uncertainty_ms))
 
     # --- truncation and retention ---
 
@@ -236,7 +236,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
     def truncate(self, share: int, delays: tuple[int, int]) -> None:
         self.log.truncate_to(offset := self.start + (self.end - self.start) * share // 10)
         self._truncate_model(offset)
-        self._append(self.clock.now + delays[0], 1, b"w")
+        self._append(self.clock.now_ms() + delays[0], 1, b"w")
         self.replicate_one(delays[1], 0)
 
     def truncate_fully(self) -> None:
@@ -261,7 +261,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
 
     def apply_retention(self) -> None:
         end = self.log.consumable_end_offset
-        while (deletion := self.log.delete_old_segments(self.clock.now)) is not None:
+        while (deletion := self.log.delete_old_segments(self.clock.now_ms())) is not None:
             deletion.rename()
             self.log.complete_deletion(deletion)
         assert self.start <= end
@@ -302,7 +302,7 @@ class DeliveryStateMachine(RuleBasedStateMachine):
         self.end = self.log.log_end_offset  # a trailing offset gap is lost on restart
         self.position = min(self.position, self.end)
         self.released = self.start
-        self.check_watermark(self.clock.now)
+        self.check_watermark(self.clock.now_ms())
 
     # --- the consumer ---
 

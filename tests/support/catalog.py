@@ -17,8 +17,9 @@ from odradek.storage.remote import catalog_log
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION
 from odradek.storage.remote.layout import make_segment_id
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
+from tests.support.clocks import NOW_MS
 from tests.support.log_dir_moves import LogDirMoveHarness
-from tests.support.partition_host import NODE_ID, NOW_MS, topic_id_for
+from tests.support.partition_host import NODE_ID, topic_id_for
 from tests.support.sim.rng import SeededRng
 
 PARTITION = TopicIdPartition(topic_id_for("t"), "t", 0)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from fractions import Fraction
 from typing import Any
 
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.storage.env.disk import Disk
+from tests.support.clocks import ManualClock
 from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS
 from tests.support.waiting import settle
 
@@ -44,7 +46,7 @@ class FakeScheduledPartition:
         return False
 
     def release_due_records(self) -> None:
-        self.harness.clock.now_ns += 400_000
+        self.harness.clock.wall_ms += Fraction("0.4")
         self.harness.released.append(self.tp)
         if self.fails:
             raise RuntimeError("injected failure")
@@ -52,24 +54,11 @@ class FakeScheduledPartition:
         self.harness.scheduler.reschedule(self)  # type: ignore[arg-type]
 
 
-class NanosecondClock:
-    """A manual clock whose wall and monotonic times agree unless a wall clock offset is set."""
-
-    now_ns = 0
-    wall_offset_ms = 0
-
-    def now_ms(self) -> int:
-        return self.now_ns // 1_000_000 + self.wall_offset_ms
-
-    def monotonic_ns(self) -> int:
-        return self.now_ns
-
-
 class DeliverySchedulerHarness:
     """A delivery scheduler over fake partitions, with manually fired timers."""
 
     def __init__(self) -> None:
-        self.clock = NanosecondClock()
+        self.clock = ManualClock(0)
         self.pending_timers: list[tuple[float, Callable[[], None]]] = []
         self.stats = DeliveryStats()
         self.released: list[str] = []
@@ -106,6 +95,6 @@ class DeliverySchedulerHarness:
     def fire_next_timer(self) -> float:
         ((delay_ms, callback),) = self.pending_timers
         self.pending_timers.clear()
-        self.clock.now_ns += int(delay_ms * 1_000_000)
+        self.clock.wall_ms += Fraction(int(delay_ms * 1_000_000), 1_000_000)
         callback()
         return delay_ms

@@ -14,8 +14,9 @@ from odradek.broker.runtime.executors import Executors
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
+from tests.support.clocks import NOW_MS
 from tests.support.handlers import call_handler
-from tests.support.partition_host import NOW_MS, PartitionHost, request_context
+from tests.support.partition_host import PartitionHost, request_context
 from tests.support.transaction_verifier import ScriptedVerifier
 
 T = TypeVar("T")

@@ -16,7 +16,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.compaction.task import CleaningProgress
-from tests.support.partition_host import NOW_MS, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import PartitionHost
 from tests.support.sim.compaction import stored_records
 from tests.support.sim.logs import read_all
 from tests.support.sim.rng import SeededRng

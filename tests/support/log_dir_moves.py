@@ -16,8 +16,9 @@ from odradek.config.views import AlterLogDirsConfig, LogConfig, LogManagerConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import NOW_MS
 from tests.support.log_cleaner import CleanerHarness
-from tests.support.partition_host import NOW_MS, PartitionHost
+from tests.support.partition_host import PartitionHost
 from tests.support.sim.logs import read_all
 
 CONFIG = AlterLogDirsConfig(threads=1, backoff_ms=1_000)

@@ -29,11 +29,12 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import NOW_MS
 from tests.support.log_cleaner import CleanerHarness
 from tests.support.monitored_cluster import fake_cluster_monitor
 from tests.support.monitored_remote import fake_remote_monitor
 from tests.support.monitored_security import FakeSecurity
-from tests.support.partition_host import NOW_MS, PartitionHost
+from tests.support.partition_host import PartitionHost
 from tests.support.prometheus import build_registry
 
 

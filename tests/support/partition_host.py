@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import heapq
-import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from hashlib import sha256
-from itertools import count
 from pathlib import Path
-from typing import NamedTuple
 
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.metadata.image import (
@@ -38,68 +34,12 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import NOW_MS, ManualClock, ManualTimers
 from tests.support.sim.rng import SeededRng
 
 NODE_ID = 1
 OTHER_ID = 2
-NOW_MS = 1_700_000_000_000
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
-
-
-class ManualClock:
-    """A clock that the test advances manually."""
-
-    def __init__(self) -> None:
-        self.wall_ms = NOW_MS
-        self.wall_offset_ms = 0  # shifts the wall clock but not the monotonic clock
-
-    def now_ms(self) -> int:
-        return self.wall_ms + self.wall_offset_ms
-
-    def monotonic_ns(self) -> int:
-        return self.wall_ms * 1_000_000
-
-
-class ManualTimers:
-    """Delivery scheduler timers driven by a ManualClock."""
-
-    def __init__(self, clock: ManualClock) -> None:
-        self.clock = clock
-        self._calls: list[tuple[float, int, Callable[[], None]]] = []
-        self._sequence = count()
-
-    def call_later(self, delay_ms: float, callback: Callable[[], None]) -> ManualTimer:
-        """Schedule a callback to run after `delay_ms` on the manual clock."""
-        entry = (self.clock.wall_ms + delay_ms, next(self._sequence), callback)
-        heapq.heappush(self._calls, entry)
-        return ManualTimer(self._calls, entry)
-
-    @property
-    def next_in_ms(self) -> float | None:
-        """Milliseconds until the next timer fires, or None if there is none."""
-        return self._calls[0][0] - self.clock.wall_ms if self._calls else None
-
-    def advance_ms(self, ms: int) -> None:
-        """Advance the clock, firing due timers in order."""
-        until_ms = self.clock.wall_ms + ms
-        while self._calls and self._calls[0][0] <= until_ms:
-            at_ms, _, callback = heapq.heappop(self._calls)
-            self.clock.wall_ms = max(self.clock.wall_ms, math.ceil(at_ms))
-            callback()
-        self.clock.wall_ms = until_ms
-
-
-class ManualTimer(NamedTuple):
-    """A handle for a scheduled callback."""
-
-    calls: list[tuple[float, int, Callable[[], None]]]
-    entry: tuple[float, int, Callable[[], None]]
-
-    def cancel(self) -> None:
-        """Cancel the callback."""
-        if self.entry in self.calls:
-            self.calls.remove(self.entry)
-            heapq.heapify(self.calls)
 
 
 def topic_id_for(name: str, incarnation: int = 1) -> bytes:

@@ -21,7 +21,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import iter_records
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support import batches
-from tests.support.partition_host import NOW_MS, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import PartitionHost
 from tests.support.sim.logs import read_all
 from tests.support.socket_peer import SocketPeer, create_resources
 from tests.support.transaction_verifier import ScriptedVerifier

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from tests.crash.disk_faults.harness import TOPIC, DiskFaultHarness
 from tests.support import batches
+from tests.support.clocks import now_ms
 from tests.support.raw_client import eventually
 
 FLUSHED = {"log.flush.interval.messages": "1", "odradek.log.delivery.clock.uncertainty.ms": "50"}
 DELAY_MS = 1500
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 @pytest.mark.parametrize(("fault", "repair"), [("break_writes", "repair"), ("power_off", "repair")])

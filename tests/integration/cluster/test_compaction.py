@@ -9,6 +9,7 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 
 from tests.support import batches, offsets
+from tests.support.clocks import now_ms
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.raw_client import RawClient, eventually
 
@@ -125,10 +126,6 @@ def test_committed_offsets_survive_the_loss_of_all_disks_and_are_compacted(clust
             committed = [offsets.fetch_committed(client, group, "consumed")[0] for group in ("idle", "group")]
         assert committed == [7, 200]
         eventually(lambda: describe_catalog(cluster, topic_id)[1] < 5_000, timeout_s=TIMEOUT_S)
-
-
-def now_ms() -> int:
-    return int(time.time() * 1000)
 
 
 def test_scheduled_records_stay_pending_across_a_failover_and_a_planned_move(cluster: Cluster) -> None:

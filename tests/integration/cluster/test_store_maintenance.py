@@ -30,6 +30,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.layout import INDEXES_SUFFIX, LOG_SUFFIX, MANIFEST_SUFFIX, segment_key
 from odradek.storage.types import AppendOrigin
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
+from tests.support.clocks import ManualClock
 from tests.support.cluster import ClusterFactory
 from tests.support.partition_host import NODE_ID
 from tests.support.raw_client import eventually
@@ -42,17 +43,11 @@ __all__ = ["take_over"]
 CONFIG = replace(CACHE, segment_bytes=1 << 20)
 
 
-class Clock(SystemClock):
-    def __init__(self, time_ms: int) -> None:
-        self.time_ms = time_ms
-
-    def now_ms(self) -> int:
-        return self.time_ms
-
-
 def create_collector(node: Node, delay_ms: int = 0, members: Sequence[Member] = ()) -> GarbageCollector:
     context = replace(node.context, config=node.context.config._replace(object_deletion_delay_ms=delay_ms))
-    return GarbageCollector(context, Clock(SystemClock().now_ms() + 60_000), lambda: Membership(tuple(members), 0))
+    return GarbageCollector(
+        context, ManualClock(SystemClock().now_ms() + 60_000), lambda: Membership(tuple(members), 0)
+    )
 
 
 async def add_segments(node: Node, partitions: list[OwnedPartition], count: int, *, step_ms: int = 0) -> None:
@@ -138,7 +133,10 @@ async def test_a_merge_that_is_overtaken_changes_nothing(take_over: TakeOver, ev
     node = await take_over()
     owned = await node.open(config=replace(CONFIG, retention_ms=1_000_000))
     await add_segments(node, [owned], 16, step_ms=10)
-    retention, replace_segments = TotalRetention(node.context, Clock(NOW + 1_000_025)), node.database.replace_segments
+    retention, replace_segments = (
+        TotalRetention(node.context, ManualClock(NOW + 1_000_025)),
+        node.database.replace_segments,
+    )
 
     async def interfere() -> None:
         if event == "retention":
@@ -188,7 +186,7 @@ async def test_retention_commits_the_log_start_before_exposing_it(take_over: Tak
         assert log.log_start_offset == 0
 
     node.database.advance_log_starts = check_and_advance
-    await TotalRetention(node.context, Clock(NOW + 125)).run_once()
+    await TotalRetention(node.context, ManualClock(NOW + 125)).run_once()
     assert (log.log_start_offset, len(owned.remote)) == ((0, 5) if policy == "compact" else (3, 2))
     assert len(demoted.remote) == 5
     await assert_in_step(node, owned)
@@ -197,11 +195,11 @@ async def test_retention_commits_the_log_start_before_exposing_it(take_over: Tak
 async def test_rows_and_objects_stay_bounded(take_over: TakeOver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge, "MERGE_FACTOR", 4)
     monkeypatch.setattr(merge, "SIMILAR_SIZE_RATIO", 2)
-    node, clock = await take_over(), Clock(NOW)
+    node, clock = await take_over(), ManualClock(NOW)
     kept, expiring = await node.open("kept", CONFIG), await node.open("expiring", replace(CONFIG, retention_ms=400))
     workers = [TotalRetention(node.context, clock), SegmentMerger(node.context), create_collector(node)]
     for step in range(80):
-        clock.time_ms = NOW + 10 * step
+        clock.wall_ms = NOW + 10 * step
         await asyncio.gather(add_segments(node, [kept, expiring], 1, step_ms=10), *[w.run_once() for w in workers[:2]])
         await workers[2].run_once()
         referenced = {segment.pack_key for owned in (kept, expiring) for segment in owned.remote}

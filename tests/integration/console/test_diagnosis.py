@@ -23,6 +23,7 @@ from tests.integration.console.dom_queries import OVERFLOWING, text
 from tests.support import batches
 from tests.support.admin import delete_records
 from tests.support.broker import BrokerProcess
+from tests.support.clocks import ShiftedClock
 from tests.support.cluster import open_cluster_factory
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.corruption import flip_bits
@@ -32,7 +33,6 @@ from tests.support.ports import free_port
 from tests.support.raw_client import RawClient, eventually
 from tests.support.routing_client import RoutingClient
 from tests.support.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
-from tests.support.shifted_clock import ShiftedClock
 from tests.support.tiered import create_tiered_topic, fill_segments, tiered_properties
 from tests.support.tls import store_properties
 from tests.support.transactional_producer import RawProducer, write_marker

@@ -32,7 +32,9 @@ def clean(sim: LogSimulation) -> None:
         return
     sim.finish_deletion()
     checkpoint = sim.manager.cleaner_checkpoint(TP)
-    task = plan_cleaning(sim.log, sim.clock.now, checkpoint, SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=24 * 40))
+    task = plan_cleaning(
+        sim.log, sim.clock.now_ms(), checkpoint, SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=24 * 40)
+    )
     if task is None:
         return
     result = run_cleaning(task, sim.fs, sim.clock)

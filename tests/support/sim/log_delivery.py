@@ -61,7 +61,7 @@ class ScheduledLogSimulation(MovingLogSimulation):
     @property
     def due_limit_ms(self) -> int:
         """The latest timestamp that is currently due."""
-        return self.clock.now - self.config.delivery_clock_uncertainty_ms
+        return self.clock.now_ms() - self.config.delivery_clock_uncertainty_ms
 
     def reopen(self) -> None:
         super().reopen()
@@ -86,11 +86,11 @@ class ScheduledLogSimulation(MovingLogSimulation):
             return [(*row[:3], NEVER) for row in rows]
         else:
             return rows
-        return [(*row[:3], self.clock.now + delay_ms - rng.randint(0, 500)) for row in rows]
+        return [(*row[:3], self.clock.now_ms() + delay_ms - rng.randint(0, 500)) for row in rows]
 
     def append(self, rows: Rows, **fields: Any) -> None:
         """Append, expecting a rejection if the delivery time is invalid."""
-        times = [self.clock.now if row[3] < 0 and "producer_id" in fields else row[3] for row in rows]
+        times = [self.clock.now_ms() if row[3] < 0 and "producer_id" in fields else row[3] for row in rows]
         if not self._should_reject(max(times)):
             super().append(rows, **fields)
             return
@@ -101,13 +101,13 @@ class ScheduledLogSimulation(MovingLogSimulation):
             self.in_flight_append = None
             assert self.log.log_end_offset == before
             return
-        raise AssertionError(f"a delivery time {max(times) - self.clock.now} ms in the future was not rejected")
+        raise AssertionError(f"a delivery time {max(times) - self.clock.now_ms()} ms in the future was not rejected")
 
     def _should_reject(self, timestamp: int) -> bool:
         config = self.config
         if not self.is_scheduled:
             return False
-        if config.delivery_max_delay_ms >= 0 and timestamp - self.clock.now > config.delivery_max_delay_ms:
+        if config.delivery_max_delay_ms >= 0 and timestamp - self.clock.now_ms() > config.delivery_max_delay_ms:
             return True
         newest = max([batch.header.max_timestamp for batch in self.model.stored], default=-1)
         return config.delivery_schedule_monotonic and newest > timestamp
@@ -137,7 +137,7 @@ class ScheduledLogSimulation(MovingLogSimulation):
             return model.end
         assert self.is_scheduled
         before = delivery.watermark
-        assert delivery.advance(self.clock.now) == (delivery.watermark > before)
+        assert delivery.advance(self.clock.now_ms()) == (delivery.watermark > before)
         if exhaustive:
             catch_up(self)
             self.update_releasable()  # covers interleaved appends
@@ -193,7 +193,7 @@ class ScheduledLogSimulation(MovingLogSimulation):
         self.flush()
         self.advance_high_watermark()
         self.update_releasable()
-        self.clock.jump(FAR_FUTURE_MS)
+        self.clock.wall_offset_ms += FAR_FUTURE_MS
         watermark = self.release(exhaustive=True)
         for reader in self.model.readers:
             while self.consume(reader, watermark, 2000):
@@ -208,7 +208,7 @@ def catch_up(sim: ScheduledLogSimulation) -> None:
     delivery = sim.log.delivery
     assert delivery is not None
     while delivery.is_lagging:
-        search = delivery.plan_search(sim.clock.now)
+        search = delivery.plan_search(sim.clock.now_ms())
         assert search is not None
         sim.maybe_interleave(STEPS_DURING_SEARCH)
         try:
@@ -219,4 +219,4 @@ def catch_up(sim: ScheduledLogSimulation) -> None:
         assert result.error_message is None or not sim.log.is_search_valid(search), result.error_message
         if delivery.apply_search_result(search, result):
             assert sim.log.is_search_valid(search)
-        delivery.advance(sim.clock.now)
+        delivery.advance(sim.clock.now_ms())

@@ -38,13 +38,13 @@ def advance_to_next_due(sim: ScheduledLogSimulation) -> None:
     sim.update_releasable()
     due = [batch.header.max_timestamp for batch in sim.model.stored if batch.base >= sim.model.releasable]
     if due and sim.due_limit_ms < due[0] < NEVER:
-        sim.clock.now += due[0] - sim.due_limit_ms + sim.rng.choice((-1, 0, 1))
+        sim.clock.wall_ms += due[0] - sim.due_limit_ms + sim.rng.choice((-1, 0, 1))
 
 
 def jump_clock(sim: ScheduledLogSimulation) -> None:
     """Shift the wall clock forwards or backwards."""
     sim.update_releasable()
-    sim.clock.jump(sim.rng.choice(CLOCK_JUMPS_MS))
+    sim.clock.wall_offset_ms += sim.rng.choice(CLOCK_JUMPS_MS)
 
 
 def change_uncertainty(sim: ScheduledLogSimulation) -> None:

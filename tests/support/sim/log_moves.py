@@ -202,7 +202,7 @@ def finish(sim: MovingLogSimulation) -> None:
         return
     begin_move(sim)
     promote_future_log(sim)
-    sim.clock.now += 1_000_000
+    sim.clock.wall_ms += 1_000_000
     advance_time(sim)
     purge(sim)
     names = [name for path in sim.directories for name in os.listdir(path) if name.startswith(f"{TP}")]

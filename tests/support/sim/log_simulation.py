@@ -18,9 +18,10 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.types import AppendOrigin
+from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.log_model import LogModel, StoredBatch, replay, stored_batches
-from tests.support.sim.logs import NOW, TP
+from tests.support.sim.logs import TP
 from tests.support.sim.rng import SeededRng
 
 IDEMPOTENT_PRODUCER_IDS, TRANSACTIONAL_PRODUCER_IDS = (1, 2), (11, 12, 13)
@@ -70,23 +71,6 @@ CONFIG_CHOICES: dict[str, Sequence[object]] = {
 Rows = list[tuple[bytes, bytes | None, list[tuple[str, bytes]], int]]  # key, value, headers, timestamp
 
 
-class SimulatedClock:
-    def __init__(self) -> None:
-        self.now = NOW
-        self.wall_offset_ms = 0  # sum of all wall clock jumps
-
-    def now_ms(self) -> int:
-        return self.now
-
-    def monotonic_ns(self) -> int:
-        return (self.now - self.wall_offset_ms) * 1_000_000
-
-    def jump(self, shift_ms: int) -> None:
-        """Shift the wall clock without advancing monotonic time."""
-        self.now += shift_ms
-        self.wall_offset_ms += shift_ms
-
-
 class LogSimulation:
     """A log, its reference model and the operations that apply to both."""
 
@@ -97,7 +81,7 @@ class LogSimulation:
         self, root: str, rng: random.Random, *, direct_block_bytes: int | None, defers_direct_writes: bool
     ) -> None:
         self.rng = rng
-        self.clock = SimulatedClock()
+        self.clock = ManualClock()
         self.model = LogModel()
         self.config = self.initial_config
         self.epoch = 0
@@ -190,7 +174,7 @@ class LogSimulation:
         for _ in range(rng.choice((1, 1, 2, 5))):
             key = b"%d" % rng.randint(0, 9)
             value = None if rng.random() < 0.15 else rng.randbytes(rng.choice((0, 5, 60)))
-            timestamp = self.clock.now + rng.randint(-2000, 2000) if has_time else -1
+            timestamp = self.clock.now_ms() + rng.randint(-2000, 2000) if has_time else -1
             rows.append((key, value, [("h", b"x")], timestamp))
         return rows
 
@@ -206,14 +190,14 @@ class LogSimulation:
 
     def append(self, rows: Rows, **fields) -> None:
         if "producer_id" in fields:
-            rows = [(*row[:3], self.clock.now if row[3] < 0 else row[3]) for row in rows]
+            rows = [(*row[:3], self.clock.now_ms() if row[3] < 0 else row[3]) for row in rows]
         batch = build_batch(rows, **fields)
         self.in_flight_append = (self.model.end, [row[:2] for row in rows])
         stored = self.append_bytes(batch)
         if not stored.header.attributes & LOG_APPEND_TIME_BIT:
             assert [record.timestamp for record in stored.records] == [row[3] for row in rows]
         else:
-            assert {record.timestamp for record in stored.records} == {self.clock.now}
+            assert {record.timestamp for record in stored.records} == {self.clock.now_ms()}
         assert [record[2:] for record in stored.records] == [(row[0], row[1], (("h", b"x"),)) for row in rows]
 
     def append_bytes(self, batch: bytearray, origin: AppendOrigin = AppendOrigin.CLIENT) -> StoredBatch:

@@ -46,7 +46,7 @@ def end_transaction(sim: LogSimulation, producer_id: int, *, is_abort: bool) -> 
         producer_id=producer_id,
         producer_epoch=epoch + (sim.rng.random() < 0.2),
         coordinator_epoch=0,
-        timestamp=sim.clock.now,
+        timestamp=sim.clock.now_ms(),
     )
     sim.append_bytes(marker, origin=AppendOrigin.COORDINATOR)
 
@@ -76,7 +76,7 @@ def append_duplicate(sim: LogSimulation) -> None:
         producer = replay(sim.model.appended).producers.get(header.producer_id)
         if producer is None or header.is_control or batch.last != producer.last_offset or not batch.records:
             continue
-        rows = [(b"k", b"again", (), sim.clock.now)] * header.record_count
+        rows = [(b"k", b"again", (), sim.clock.now_ms())] * header.record_count
         entries = [item.last_offset for item in sim.log.active_producers() if item.producer_id == header.producer_id]
         if header.record_count != header.last_offset_delta + 1 or entries != [batch.last]:
             continue
@@ -106,7 +106,7 @@ def append_invalid(sim: LogSimulation) -> None:
     expected: type[StorageError]
     producers = [pid for pid in IDEMPOTENT_PRODUCER_IDS if sim.has_producer(pid)]
     if sim.rng.random() < 0.5 or not producers:
-        batch = build_batch([(b"k", bytes(sim.config.max_message_bytes), (), sim.clock.now)])
+        batch = build_batch([(b"k", bytes(sim.config.max_message_bytes), (), sim.clock.now_ms())])
         expected = RecordTooLarge
     else:
         fields = sim.next_producer_fields(sim.rng.choice(producers))
@@ -128,10 +128,10 @@ def roll(sim: LogSimulation) -> None:
 
 
 def advance_time(sim: LogSimulation) -> None:
-    sim.clock.now += sim.rng.choice((1, 500, 3000, 15_000))
+    sim.clock.wall_ms += sim.rng.choice((1, 500, 3000, 15_000))
     for _, unlink in sim.manager.take_due_deletions(monotonic_ms(sim.clock)):
         unlink()
-    if sim.log.durability.ms_until_flush(sim.clock.now) == 0:
+    if sim.log.durability.ms_until_flush(sim.clock.now_ms()) == 0:
         sim.flush()
 
 
@@ -209,9 +209,9 @@ def apply_retention(sim: LogSimulation) -> None:
             model.segment(segment.base_offset, end, segment.size, segment.retention_timestamp)
             for segment, end in zip(sim.log._state.segments, ends, strict=True)
         ]
-        first_retained = model.first_retained_offset(segments, sim.config, sim.clock.now)
+        first_retained = model.first_retained_offset(segments, sim.config, sim.clock.now_ms())
         sim.requested_log_start = max(sim.requested_log_start, first_retained)
-        deletion = sim.log.delete_old_segments(sim.clock.now)
+        deletion = sim.log.delete_old_segments(sim.clock.now_ms())
         if deletion is None:
             assert first_retained == segments[0].base, (first_retained, segments)
             return

@@ -87,7 +87,7 @@ def apply_local_retention(sim: TieredLogSimulation) -> None:
     while True:
         if sim.config.remote_log_copy_disable:  # a crash may follow any increase of the log start offset
             sim.requested_log_start = sim.model.end
-        deletion = sim.log.delete_old_segments(sim.clock.now)
+        deletion = sim.log.delete_old_segments(sim.clock.now_ms())
         assert sim.log.log_start_offset == sim.model.start or sim.config.remote_log_copy_disable
         sim.requested_log_start = sim.model.start = sim.log.log_start_offset
         if deletion is None:
@@ -103,7 +103,7 @@ def apply_local_retention(sim: TieredLogSimulation) -> None:
 
 def apply_total_retention(sim: TieredLogSimulation) -> None:
     """Advance the log start offset, checkpoint it and remove the remote segments below it."""
-    sim.requested_log_start = sim.model.start = sim.log.remote_retention_start_offset(sim.clock.now)
+    sim.requested_log_start = sim.model.start = sim.log.remote_retention_start_offset(sim.clock.now_ms())
     sim.log.increment_log_start_offset(sim.model.start)
     sim.manager.checkpoint_log_start_offsets()
     sim.acked_log_start = sim.model.start

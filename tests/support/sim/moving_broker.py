@@ -17,8 +17,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.checkpoints.checkpoint_file import replace_file
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin, TopicPartition
+from tests.support.clocks import NOW_MS
 from tests.support.log_dir_moves import LogDirMoveHarness
-from tests.support.partition_host import NOW_MS
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_model import StoredBatch, stored_batches
 from tests.support.sim.logs import read_all

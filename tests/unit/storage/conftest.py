@@ -7,19 +7,9 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
+from tests.support.clocks import ManualClock
 from tests.support.sim.logs import TP
 from tests.support.sim.rng import SeededRng
-
-
-class SettableClock:
-    def __init__(self, now_ms: int = 1_700_000_000_000) -> None:
-        self.now = now_ms
-
-    def now_ms(self) -> int:
-        return self.now
-
-    def monotonic_ns(self) -> int:
-        return self.now * 1_000_000
 
 
 @pytest.fixture
@@ -28,8 +18,8 @@ def fs() -> PosixFileSystem:
 
 
 @pytest.fixture
-def clock() -> SettableClock:
-    return SettableClock()
+def clock() -> ManualClock:
+    return ManualClock()
 
 
 @pytest.fixture

@@ -19,7 +19,8 @@ from odradek.storage.dirs.renames import LogDeletionQueue
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
-from tests.support.partition_host import NOW_MS, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import PartitionHost
 
 
 class CheckpointHarness:

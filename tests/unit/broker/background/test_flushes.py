@@ -18,8 +18,8 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
+from tests.support.clocks import NOW_MS
 from tests.support.gated_io import GatedProduceHarness
-from tests.support.partition_host import NOW_MS
 from tests.support.recording_watcher import RecordingWatcher
 from tests.support.waiting import settle
 

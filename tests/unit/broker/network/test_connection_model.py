@@ -20,7 +20,7 @@ from odradek.broker.network.connection import (
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.storage.limits import ResourceLimit
-from tests.support.loop_clock import advance_loop_time
+from tests.support.clocks import advance_loop_time
 from tests.support.socket_peer import SocketPeer, create_resources
 from tests.support.sweeps import sized
 

@@ -12,7 +12,8 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionHosting
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
-from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import NODE_ID, PartitionHost
 from tests.support.waiting import settle
 
 

@@ -24,7 +24,8 @@ from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, topic_id_for
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.recording_watcher import RecordingWatcher
 from tests.support.sim.moves import begin_move, catch_up
 

@@ -16,7 +16,8 @@ from odradek.protocol.records.control import parse_marker
 from odradek.storage.errors import InvalidProducerEpoch, InvalidTxnState, TransactionCoordinatorFenced
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import OTHER_ID, PartitionHost
 from tests.support.recording_watcher import RecordingWatcher
 from tests.support.waiting import settle
 

@@ -34,12 +34,12 @@ def segment_size(log) -> int:
 def test_all_sealed_segments_are_initially_dirty(filled_log, clock):
     log = filled_log()
     size = segment_size(log)
-    assert log.compaction.compute_dirty_range(None, clock.now) == DirtyRange(0, 8, 0, 4 * size, False, 0, False)
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()) == DirtyRange(0, 8, 0, 4 * size, False, 0, False)
 
 
 def test_checkpoint_separates_clean_and_dirty_bytes(filled_log, clock):
     log = filled_log()
-    dirty_range = log.compaction.compute_dirty_range(4, clock.now)
+    dirty_range = log.compaction.compute_dirty_range(4, clock.now_ms())
     assert (dirty_range.first_dirty_offset, dirty_range.clean_bytes, dirty_range.cleanable_bytes) == (
         4,
         2 * segment_size(log),
@@ -50,19 +50,19 @@ def test_checkpoint_separates_clean_and_dirty_bytes(filled_log, clock):
 
 def test_segment_containing_checkpoint_counts_as_clean_and_dirty_like_kafka(filled_log, clock):
     log = filled_log()
-    dirty_range = log.compaction.compute_dirty_range(5, clock.now)
+    dirty_range = log.compaction.compute_dirty_range(5, clock.now_ms())
     assert (dirty_range.clean_bytes, dirty_range.cleanable_bytes) == (3 * segment_size(log), 2 * segment_size(log))
 
 
 def test_clean_log_yields_no_task(filled_log, clock):
     log = filled_log()
-    dirty_range = log.compaction.compute_dirty_range(8, clock.now)
+    dirty_range = log.compaction.compute_dirty_range(8, clock.now_ms())
     assert (dirty_range.cleanable_bytes, dirty_range.ratio) == (0, 0.0)
-    assert log.compaction.create_task(dirty_range, now_ms=clock.now, cleaner_config=CleanerConfig()) is None
+    assert log.compaction.create_task(dirty_range, now_ms=clock.now_ms(), cleaner_config=CleanerConfig()) is None
 
 
 def test_checkpoint_in_active_segment_leaves_nothing_cleanable(filled_log, clock):
-    dirty_range = filled_log().compaction.compute_dirty_range(9, clock.now)
+    dirty_range = filled_log().compaction.compute_dirty_range(9, clock.now_ms())
     assert (dirty_range.first_dirty_offset, dirty_range.first_uncleanable_offset, dirty_range.cleanable_bytes) == (
         9,
         8,
@@ -72,16 +72,16 @@ def test_checkpoint_in_active_segment_leaves_nothing_cleanable(filled_log, clock
 
 @pytest.mark.parametrize("checkpoint", [11, 1 << 60])
 def test_checkpoint_beyond_log_end_is_reset(filled_log, clock, checkpoint):
-    dirty_range = filled_log().compaction.compute_dirty_range(checkpoint, clock.now)
+    dirty_range = filled_log().compaction.compute_dirty_range(checkpoint, clock.now_ms())
     assert (dirty_range.first_dirty_offset, dirty_range.needs_checkpoint_reset) == (0, True)
 
 
 def test_checkpoint_below_log_start_is_reset(filled_log, clock):
     log = filled_log()
     log.increment_log_start_offset(3)
-    dirty_range = log.compaction.compute_dirty_range(1, clock.now)
+    dirty_range = log.compaction.compute_dirty_range(1, clock.now_ms())
     assert (dirty_range.first_dirty_offset, dirty_range.needs_checkpoint_reset) == (3, True)
-    assert not log.compaction.compute_dirty_range(3, clock.now).needs_checkpoint_reset
+    assert not log.compaction.compute_dirty_range(3, clock.now_ms()).needs_checkpoint_reset
 
 
 def test_segment_containing_last_stable_offset_is_uncleanable(open_log, put, clock):
@@ -92,19 +92,21 @@ def test_segment_containing_last_stable_offset_is_uncleanable(open_log, put, clo
     put(log, (b"a", b"2"), **fields, roll=True)
     put(log, (b"a", b"3"))
     assert log.last_stable_offset == 3
-    assert log.compaction.compute_dirty_range(None, clock.now).first_uncleanable_offset == 2
-    marker = build_marker(is_abort=False, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now)
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()).first_uncleanable_offset == 2
+    marker = build_marker(
+        is_abort=False, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now_ms()
+    )
     log.append(marker, leader_epoch=0, origin=AppendOrigin.COORDINATOR)
     log.advance_high_watermark(log.log_end_offset)
-    assert log.compaction.compute_dirty_range(None, clock.now).first_uncleanable_offset == 4
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()).first_uncleanable_offset == 4
 
 
 def test_min_compaction_lag_excludes_recent_and_later_segments(filled_log, open_log, put, clock):
     log = open_log(replace(COMPACT, min_compaction_lag_ms=1000))
     for age in (5000, 1000, 999, 5000):
-        put(log, (b"a", b"1"), timestamp=clock.now - age, roll=True)
-    assert log.compaction.compute_dirty_range(None, clock.now).first_uncleanable_offset == 2
-    assert log.compaction.compute_dirty_range(None, clock.now + 1).first_uncleanable_offset == 4
+        put(log, (b"a", b"1"), timestamp=clock.now_ms() - age, roll=True)
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()).first_uncleanable_offset == 2
+    assert log.compaction.compute_dirty_range(None, clock.now_ms() + 1).first_uncleanable_offset == 4
 
 
 def test_min_compaction_lag_falls_back_to_modification_time(open_log, put, clock, fs):
@@ -112,34 +114,34 @@ def test_min_compaction_lag_falls_back_to_modification_time(open_log, put, clock
     put(log, (b"a", b"1"), timestamp=-1, roll=True)
     put(log, (b"a", b"1"))
     path = f"{log.path}/{0:020d}.log"
-    fs.set_mtime_ms(path, clock.now - 999)
-    assert log.compaction.compute_dirty_range(None, clock.now).first_uncleanable_offset == 0
-    fs.set_mtime_ms(path, clock.now - 1000)
-    assert log.compaction.compute_dirty_range(None, clock.now).first_uncleanable_offset == 1
+    fs.set_mtime_ms(path, clock.now_ms() - 999)
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()).first_uncleanable_offset == 0
+    fs.set_mtime_ms(path, clock.now_ms() - 1000)
+    assert log.compaction.compute_dirty_range(None, clock.now_ms()).first_uncleanable_offset == 1
 
 
 def test_max_compaction_lag_uses_oldest_first_batch(open_log, put, clock):
     log = open_log(replace(COMPACT, max_compaction_lag_ms=DAY, min_cleanable_dirty_ratio=1.0))
-    put(log, (b"a", b"1"), timestamp=clock.now, roll=True)
-    put(log, (b"a", b"1"), timestamp=clock.now - DAY, roll=True)
+    put(log, (b"a", b"1"), timestamp=clock.now_ms(), roll=True)
+    put(log, (b"a", b"1"), timestamp=clock.now_ms() - DAY, roll=True)
     put(log, (b"a", b"1"))
-    assert not log.compaction.compute_dirty_range(None, clock.now).exceeds_max_compaction_lag
-    late = log.compaction.compute_dirty_range(None, clock.now + 1)
+    assert not log.compaction.compute_dirty_range(None, clock.now_ms()).exceeds_max_compaction_lag
+    late = log.compaction.compute_dirty_range(None, clock.now_ms() + 1)
     assert (late.exceeds_max_compaction_lag, late.compaction_delay_ms) == (True, 1)
     assert is_cleanable(late, log.config)
-    assert not log.compaction.compute_dirty_range(2, clock.now + 1).exceeds_max_compaction_lag
+    assert not log.compaction.compute_dirty_range(2, clock.now_ms() + 1).exceeds_max_compaction_lag
 
 
 def test_dirty_ratio_must_exceed_minimum(filled_log, clock):
     log = filled_log()
-    half = log.compaction.compute_dirty_range(4, clock.now)
+    half = log.compaction.compute_dirty_range(4, clock.now_ms())
     assert not is_cleanable(half, replace(COMPACT, min_cleanable_dirty_ratio=0.5))
     assert is_cleanable(half, replace(COMPACT, min_cleanable_dirty_ratio=0.49))
     assert not is_cleanable(
-        log.compaction.compute_dirty_range(None, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=1.0)
+        log.compaction.compute_dirty_range(None, clock.now_ms()), replace(COMPACT, min_cleanable_dirty_ratio=1.0)
     )
     assert not is_cleanable(
-        log.compaction.compute_dirty_range(8, clock.now), replace(COMPACT, min_cleanable_dirty_ratio=0.0)
+        log.compaction.compute_dirty_range(8, clock.now_ms()), replace(COMPACT, min_cleanable_dirty_ratio=0.0)
     )
 
 
@@ -152,7 +154,7 @@ def test_task_captures_sources_producers_and_config(filled_log, put, clock):
     put(log, (b"a", b"1"), producer_id=9, producer_epoch=1, base_sequence=0)
     cleaner = CleanerConfig(threads=2, dedupe_buffer_size=8 << 20, io_buffer_size=1 << 20)
     task = log.compaction.create_task(
-        log.compaction.compute_dirty_range(4, clock.now), now_ms=clock.now, cleaner_config=cleaner
+        log.compaction.compute_dirty_range(4, clock.now_ms()), now_ms=clock.now_ms(), cleaner_config=cleaner
     )
     size = task.sources[0].log_bytes
     assert task.sources == tuple(SourceSegment(base, size) for base in (0, 2, 4, 6))
@@ -167,7 +169,7 @@ def test_task_includes_only_producers_with_cleanable_last_batch(open_log, put, c
     put(log, (b"a", b"1"), producer_id=9, producer_epoch=1, base_sequence=0, roll=True)
     put(log, (b"a", b"1"), producer_id=8, producer_epoch=0, base_sequence=0)
     task = log.compaction.create_task(
-        log.compaction.compute_dirty_range(None, clock.now), now_ms=clock.now, cleaner_config=CleanerConfig()
+        log.compaction.compute_dirty_range(None, clock.now_ms()), now_ms=clock.now_ms(), cleaner_config=CleanerConfig()
     )
     assert task.active_producers == (LastRecord(9, 1, 0),)
 

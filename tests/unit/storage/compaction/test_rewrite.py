@@ -112,7 +112,7 @@ def test_records_without_a_key_are_dropped_and_counted(open_log, put, fs, clock)
 @pytest.mark.parametrize("codec", CODECS)
 def test_codec_headers_and_timestamps_are_preserved(open_log, put, fs, clock, codec):
     log = open_log()
-    records = [(b"k%d" % (n % 3), b"v%d" % n * 50, [("h", b"%d" % n)], clock.now + n) for n in range(9)]
+    records = [(b"k%d" % (n % 3), b"v%d" % n * 50, [("h", b"%d" % n)], clock.now_ms() + n) for n in range(9)]
     put(log, *records, codec=codec, roll=True)
     put(log, (b"z", b"z"))
     before = [record for record in stored_records(read_all(log)) if record.offset >= 6]
@@ -180,7 +180,7 @@ def test_records_beyond_offset_map_are_retained(open_log, put, fs, clock):
 def test_offset_map_too_small_for_one_key_raises_uncleanable(open_log, put, fs, clock):
     log = open_log()
     put(log, (b"a", b"1"), roll=True)
-    task = plan_cleaning(log, clock.now, cleaner=SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=SLOT_BYTES))
+    task = plan_cleaning(log, clock.now_ms(), cleaner=SMALL_CLEANER_CONFIG._replace(dedupe_buffer_size=SLOT_BYTES))
     with pytest.raises(UncleanableLog):
         run_cleaning(task, fs, clock)
 
@@ -191,23 +191,23 @@ def test_offset_map_too_small_for_one_key_raises_uncleanable(open_log, put, fs, 
 def test_tombstone_is_retained_until_delete_horizon(open_log, put, fs, clock):
     log = open_log()
     put(log, (b"k", b"v"), roll=True)
-    put(log, (b"k", None), (b"x", b"1"), timestamp=clock.now - 77, roll=True)
+    put(log, (b"k", None), (b"x", b"1"), timestamp=clock.now_ms() - 77, roll=True)
     put(log, (b"y", b"1"))
     clean(log, fs, clock)
     first = stored_batches(read_all(log))[0]
     assert first[0].attributes & DELETE_HORIZON_BIT
-    assert first[0].base_timestamp == clock.now + 5000
+    assert first[0].base_timestamp == clock.now_ms() + 5000
     assert [(record.key, record.value, record.timestamp) for record in first[1]] == [
-        (b"k", None, clock.now - 77),
-        (b"x", b"1", clock.now - 77),
+        (b"k", None, clock.now_ms() - 77),
+        (b"x", b"1", clock.now_ms() - 77),
     ]
     log.roll()
     put(log, (b"z", b"1"))
-    clock.now += 4999
+    clock.wall_ms += 4999
     clean(log, fs, clock)
     assert (1, b"k", None) in offsets_keys_values(log)
     assert headers(log)[0].base_timestamp == first[0].base_timestamp
-    clock.now += 1
+    clock.wall_ms += 1
     clean(log, fs, clock)
     assert [key for _, key, _ in offsets_keys_values(log)] == [b"x", b"y", b"z"]
 
@@ -267,7 +267,7 @@ def test_last_sequence_of_active_producer_survives_restart(open_log, put, fs, cl
         if name.endswith(".snapshot"):
             os.unlink(os.path.join(log.path, name))
     reopened = open_log(high_watermark=5)
-    batch = build_batch([(b"a", b"5")], producer_id=7, producer_epoch=1, base_sequence=3, timestamp=clock.now)
+    batch = build_batch([(b"a", b"5")], producer_id=7, producer_epoch=1, base_sequence=3, timestamp=clock.now_ms())
     assert reopened.append(batch, leader_epoch=0).base_offset == 5
     retried = build_batch([(b"a", b"2"), (b"a", b"3")], producer_id=7, producer_epoch=1, base_sequence=1)
     assert reopened.append(retried, leader_epoch=0).is_duplicate
@@ -313,7 +313,7 @@ def test_record_over_decompression_limit_makes_log_uncleanable(open_log, put, fs
     put(log, (b"z", b"z"))
     log.config = replace(log.config, max_decompressed_message_bytes=1999)
     before = read_all(log)
-    task = plan_cleaning(log, clock.now, checkpoint=None if where == "map" else 1)
+    task = plan_cleaning(log, clock.now_ms(), checkpoint=None if where == "map" else 1)
     with pytest.raises(UncleanableLog):
         run_cleaning(task, fs, clock)
     assert not [name for name in file_names(log) if "cleaned" in name]
@@ -341,7 +341,7 @@ def test_corruption_makes_log_uncleanable(open_log, put, fs, clock, number, posi
     with open(path, "r+b") as file:
         file.seek(second * number + position)
         file.write(b"\x55")
-    task = plan_cleaning(log, clock.now)
+    task = plan_cleaning(log, clock.now_ms())
     with pytest.raises(UncleanableLog):
         run_cleaning(task, fs, clock)
     assert not [name for name in file_names(log) if "cleaned" in name]
@@ -350,7 +350,7 @@ def test_corruption_makes_log_uncleanable(open_log, put, fs, clock, number, posi
 def test_trailing_offset_gap_counts_as_cleaned(open_log, put, fs, clock):
     log = open_log()
     put(log, (b"a", b"1"))
-    late = build_batch([(b"b", b"1")], base_offset=100, timestamp=clock.now)
+    late = build_batch([(b"b", b"1")], base_offset=100, timestamp=clock.now_ms())
     log.config = replace(log.config, segment_bytes=len(late))
     log.append(late, leader_epoch=0, origin=AppendOrigin.REPLICATION)
     log.advance_high_watermark(log.log_end_offset)
@@ -381,7 +381,7 @@ def test_missing_or_corrupt_offset_index_is_tolerated(open_log, put, fs, clock, 
         put(log, (b"a", b"%d" % n))
     log.roll()
     put(log, (b"z", b"z"))
-    task = plan_cleaning(log, clock.now, checkpoint=2)
+    task = plan_cleaning(log, clock.now_ms(), checkpoint=2)
     path = os.path.join(log.path, f"{0:020d}.index")
     if content is None:
         os.unlink(path)
@@ -408,8 +408,8 @@ def test_output_has_modification_time_of_last_source(open_log, put, fs, clock):
 def test_index_lookups_work_after_cleaning_and_restart(open_log, put, fs, clock):
     log = open_log()
     for n in range(60):
-        put(log, (b"%d" % (n % 40), b"v" * 50), (b"u%d" % n, b"w"), timestamp=clock.now + n, roll=n % 10 == 9)
-    put(log, (b"z", b"z"), timestamp=clock.now + 100)
+        put(log, (b"%d" % (n % 40), b"v" * 50), (b"u%d" % n, b"w"), timestamp=clock.now_ms() + n, roll=n % 10 == 9)
+    put(log, (b"z", b"z"), timestamp=clock.now_ms() + 100)
     clean(log, fs, clock)
 
     def check(log):
@@ -421,7 +421,7 @@ def test_index_lookups_work_after_cleaning_and_restart(open_log, put, fs, clock)
             found.region.release()
             assert header.last_offset >= offset
             assert header.base_offset <= next(record.offset for record in retained if record.offset >= offset)
-        for timestamp in range(clock.now, clock.now + 101):
+        for timestamp in range(clock.now_ms(), clock.now_ms() + 101):
             expected = next(record for record in retained if record.timestamp >= timestamp)
             found = offset_for_timestamp(log, timestamp, max_offset=log.log_end_offset)
             assert (found.timestamp, found.offset) == (expected.timestamp, expected.offset)
@@ -435,7 +435,7 @@ def test_index_lookups_work_after_cleaning_and_restart(open_log, put, fs, clock)
 def test_output_indexes_match_indexes_built_by_appends(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, index_interval_bytes=100))
     for n in range(10):
-        put(log, (b"%d" % n, b"v" * 20), timestamp=clock.now + n)
+        put(log, (b"%d" % n, b"v" * 20), timestamp=clock.now_ms() + n)
     log.roll()
     put(log, (b"z", b"z"))
     paths = [os.path.join(log.path, f"{0:020d}.{extension}") for extension in ("log", "index", "timeindex")]
@@ -447,7 +447,7 @@ def test_output_indexes_match_indexes_built_by_appends(open_log, put, fs, clock)
 def test_output_indexes_respect_segment_index_bytes(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, index_interval_bytes=0, segment_index_bytes=1000))
     for n in range(20):
-        put(log, (b"%d" % n, b"v" * 20), timestamp=clock.now + n)
+        put(log, (b"%d" % n, b"v" * 20), timestamp=clock.now_ms() + n)
     log.roll()
     put(log, (b"z", b"z"))
     log.config = replace(log.config, segment_index_bytes=36)
@@ -484,7 +484,7 @@ def test_progress_reports_include_finished_groups(open_log, put, fs, clock):
     for n in range(30):
         put(log, (b"%d" % n, b"v" * 100))
     reports = []
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock, reports.append)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock, reports.append)
     assert tuple(progress.completed_group for progress in reports if progress.completed_group) == result.groups
     assert len(result.groups) > 1
     assert [progress.bytes_read for progress in reports] == sorted(progress.bytes_read for progress in reports)
@@ -499,7 +499,7 @@ def test_bytes_to_read_includes_clean_segments(open_log, put, fs, clock):
     for n in range(3):
         put(log, (b"%d" % n, b"v" * 100), roll=True)
     reports = []
-    result = run_cleaning(plan_cleaning(log, clock.now, 2), fs, clock, reports.append)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms(), 2), fs, clock, reports.append)
     assert 0 < result.stats.map_bytes_read < result.stats.copy_bytes_read
     assert {progress.bytes_to_read for progress in reports} == {
         result.stats.map_bytes_read + result.stats.copy_bytes_read
@@ -511,7 +511,7 @@ def test_bytes_to_read_excludes_bytes_skipped_by_index(open_log, put, fs, clock)
     for n in range(30):
         put(log, (b"%d" % n, b"v" * 100), roll=n == 29)
     reports = []
-    result = run_cleaning(plan_cleaning(log, clock.now, 20), fs, clock, reports.append)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms(), 20), fs, clock, reports.append)
     assert 0 < result.stats.map_bytes_read < result.stats.copy_bytes_read
     assert {progress.bytes_to_read for progress in reports} == {
         result.stats.map_bytes_read + result.stats.copy_bytes_read

@@ -22,7 +22,7 @@ def end_transaction(clock):
             producer_id=producer_id,
             producer_epoch=epoch,
             coordinator_epoch=0,
-            timestamp=clock.now,
+            timestamp=clock.now_ms(),
         )
         offset = log.append(marker, leader_epoch=0, origin=AppendOrigin.COORDINATOR).base_offset
         log.advance_high_watermark(log.log_end_offset)
@@ -153,7 +153,7 @@ def test_marker_with_latest_producer_epoch_is_retained(open_log, put, append_tra
 
 def test_unknown_control_records_are_retained(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
-    batch = build_control_batch([(ControlRecordType.LEADER_CHANGE, b"some value")], timestamp=clock.now)
+    batch = build_control_batch([(ControlRecordType.LEADER_CHANGE, b"some value")], timestamp=clock.now_ms())
     log.append(batch, leader_epoch=0, origin=AppendOrigin.RAFT)
     put(log, (b"a", b"1"), roll=True)
     put(log, (b"z", b"z"))

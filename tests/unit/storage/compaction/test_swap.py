@@ -39,12 +39,12 @@ def plan_swaps(log, result) -> list[SegmentSwap]:
 def test_log_is_fully_readable_after_each_step(dirty_log, fs, clock):
     log = dirty_log()
     newest = {record.key: record for record in stored_records(read_all(log))}
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     for swap in plan_swaps(log, result):
         for step in (swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit, swap.sync):
             step()
             assert {record.key: record for record in stored_records(read_all(log))} == newest, step
-            assert offset_for_timestamp(log, clock.now, max_offset=log.log_end_offset) is not None
+            assert offset_for_timestamp(log, clock.now_ms(), max_offset=log.log_end_offset) is not None
     assert len(stored_records(read_all(log))) == 5
 
 
@@ -69,7 +69,7 @@ def test_cached_read_positions_are_invalidated(dirty_log, fs, clock):
 
 def test_swap_is_rejected_if_sources_were_already_replaced(dirty_log, fs, clock):
     log = dirty_log(replace(COMPACT, segment_bytes=150))
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     assert [len(group.sources) for group in result.groups] == [1, 1, 1]
     assert log.compaction.install(result)
     swaps = [log.compaction.plan_swap(group, result.truncation_count) for group in result.groups]
@@ -83,8 +83,8 @@ def test_old_files_are_scheduled_for_deletion_and_suffixes_removed(dirty_log, fs
     assert names_with_suffix(log, ".log.deleted") == [f"{base:020d}.log.deleted" for base in (0, 2, 4)]
     assert not [name for name in file_names(log) if name.endswith((".cleaned", ".swap"))]
     queue = log._state.deletions
-    assert not queue.pop_due(clock.now + 999)
-    assert sorted(map(os.path.basename, queue.pop_due(clock.now + 1000))) == names_with_suffix(log, ".deleted")
+    assert not queue.pop_due(clock.now_ms() + 999)
+    assert sorted(map(os.path.basename, queue.pop_due(clock.now_ms() + 1000))) == names_with_suffix(log, ".deleted")
 
 
 def test_snapshots_without_matching_segment_are_deleted(dirty_log, fs, clock):
@@ -109,7 +109,7 @@ def test_swap_preserves_offsets_and_epochs_and_updates_size(dirty_log, fs, clock
 
 def test_appends_between_the_steps_are_not_lost(dirty_log, put, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     put(log, (b"n0", b"1"))
     for swap in plan_swaps(log, result):
         for n, step in enumerate((swap.stage, swap.switch, swap.mark_sources_deleted, swap.commit, swap.sync)):
@@ -122,7 +122,7 @@ def test_appends_between_the_steps_are_not_lost(dirty_log, put, fs, clock):
 def test_flush_between_steps_succeeds(dirty_log, fs, clock):
     log = dirty_log()
     plan = log.durability.plan_flush()
-    swap = plan_swaps(log, run_cleaning(plan_cleaning(log, clock.now), fs, clock))[0]
+    swap = plan_swaps(log, run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock))[0]
     swap.stage()
     swap.switch()
     plan.run()
@@ -167,7 +167,7 @@ def test_several_outputs_of_one_group_are_installed_together(open_log, put, fs, 
     producer_fields = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
     put(log, (b"x", b"aborted"), **producer_fields)
     log.append(
-        build_marker(is_abort=True, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now),
+        build_marker(is_abort=True, producer_id=7, producer_epoch=0, coordinator_epoch=0, timestamp=clock.now_ms()),
         leader_epoch=0,
         origin=AppendOrigin.COORDINATOR,
     )
@@ -192,7 +192,7 @@ def assert_nothing_installed(log, before):
 
 def test_result_is_discarded_after_truncation(dirty_log, put, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     log.truncate_to(5)
     put(log, (b"k2", b"v"), roll=True)
     put(log, (b"z", b"z"))
@@ -203,7 +203,7 @@ def test_result_is_discarded_after_truncation(dirty_log, put, fs, clock):
 
 def test_result_is_discarded_after_full_truncation(dirty_log, put, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     log.truncate_fully_and_start_at(0)
     for n in range(3):
         put(log, (b"a", b"%d" % n), (b"k%d" % n, b"v"), roll=True)
@@ -215,8 +215,8 @@ def test_result_is_discarded_after_full_truncation(dirty_log, put, fs, clock):
 
 def test_result_is_discarded_after_retention_deletes_sources(dirty_log, fs, clock):
     log = dirty_log(replace(COMPACT, cleanup_policy=frozenset({"compact", "delete"}), retention_bytes=0))
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
-    deletion = log.delete_old_segments(clock.now)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
+    deletion = log.delete_old_segments(clock.now_ms())
     deletion.rename()
     log.complete_deletion(deletion)
     before = read_all(log)
@@ -226,7 +226,7 @@ def test_result_is_discarded_after_retention_deletes_sources(dirty_log, fs, cloc
 
 def test_closed_log_rejects_swap(dirty_log, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     log.close()
     assert not log.compaction.install(result)
     assert log.compaction.plan_swap(result.groups[0], result.truncation_count) is None
@@ -234,7 +234,7 @@ def test_closed_log_rejects_swap(dirty_log, fs, clock):
 
 def test_truncation_between_stage_and_switch_leaves_no_files(dirty_log, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     swap = log.compaction.plan_swap(result.groups[0], result.truncation_count)
     swap.stage()
     log.truncate_to(3)
@@ -246,7 +246,7 @@ def test_truncation_between_stage_and_switch_leaves_no_files(dirty_log, fs, cloc
 
 def test_missing_cleaned_file_leaves_log_unchanged(dirty_log, fs, clock):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
     os.unlink(os.path.join(log.path, f"{0:020d}.timeindex.cleaned"))
     before = read_all(log)
     assert not log.compaction.install(result)
@@ -255,7 +255,7 @@ def test_missing_cleaned_file_leaves_log_unchanged(dirty_log, fs, clock):
 
 def test_rename_error_raises_storage_failure(dirty_log, fs, clock, monkeypatch):
     log = dirty_log()
-    result = run_cleaning(plan_cleaning(log, clock.now), fs, clock)
+    result = run_cleaning(plan_cleaning(log, clock.now_ms()), fs, clock)
 
     def failing_rename(self, source, target):
         raise OSError(5, "Input/output error", source)

@@ -183,9 +183,9 @@ def test_monotonic_check_ignores_truncated_and_deleted_batches(open_scheduled_lo
         append(log, timestamp=NOW + delay, value=b"v" * 100)
     log.truncate_to(1)
     append(log, timestamp=NOW + 150, value=b"v" * 100)
-    clock.now += 10_000
-    log.delivery.advance(clock.now)
-    assert run_retention(log, clock.now) == 2
+    clock.wall_ms += 10_000
+    log.delivery.advance(clock.now_ms())
+    assert run_retention(log, clock.now_ms()) == 2
     append(log, timestamp=0)
     assert log.log_end_offset == 3
 
@@ -265,10 +265,10 @@ def test_timestamp_in_seconds_is_accepted_with_hourly_warning(open_scheduled_log
     [line] = warning_messages(caplog)
     assert f"partition={log.tp} time={seconds} (1970-01-21 19:06:00 UTC) retention_ms=86400000" in line
     assert "in seconds" in line
-    clock.now += EXPIRED_BATCH_WARNING_INTERVAL_MS - 1
+    clock.wall_ms += EXPIRED_BATCH_WARNING_INTERVAL_MS - 1
     append(log, timestamp=seconds)
     assert len(warning_messages(caplog)) == 1
-    clock.now += 1
+    clock.wall_ms += 1
     append(log, timestamp=5000)
     assert len(warning_messages(caplog)) == 2 and "time=5000 (1970-01-01 00:00:05 UTC)" in warning_messages(caplog)[1]
 

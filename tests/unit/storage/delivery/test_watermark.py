@@ -89,8 +89,8 @@ def test_clock_moving_backwards_does_not_lower_watermark(open_scheduled_log, clo
     log = open_scheduled_log()
     append(log, timestamp=NOW + 1000)
     log.delivery.advance(NOW + 1250)
-    clock.now -= 3_600_000
-    assert not log.delivery.advance(clock.now)
+    clock.wall_ms -= 3_600_000
+    assert not log.delivery.advance(clock.now_ms())
     assert delivery_state(log) == (1, None)
     append(log, timestamp=NOW)
     assert delivery_state(log) == (1, NOW)

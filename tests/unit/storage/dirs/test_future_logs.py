@@ -109,9 +109,9 @@ def test_swap_makes_future_log_current(manager, tmp_path, clock):
     read_result.region.release()
     (name,) = subdirectories(tmp_path / "a")
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now + CONFIG.file_delete_delay_ms - 1)
+    manager.deleted_logs.purge(clock.now_ms() + CONFIG.file_delete_delay_ms - 1)
     assert subdirectories(tmp_path / "a") == [name]
-    manager.deleted_logs.purge(clock.now + CONFIG.file_delete_delay_ms)
+    manager.deleted_logs.purge(clock.now_ms() + CONFIG.file_delete_delay_ms)
     assert subdirectories(tmp_path / "a") == []
 
 
@@ -157,7 +157,7 @@ def test_dropped_future_log_is_deleted_after_delay(manager, tmp_path, clock):
     assert manager.future_logs == {}
     (name,) = subdirectories(tmp_path / "b")
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now + 60_000)
+    manager.deleted_logs.purge(clock.now_ms() + 60_000)
     assert subdirectories(tmp_path / "b") == []
     append(manager.logs[TP])
     manager.drop_future_log(TP)
@@ -237,7 +237,7 @@ def test_deleted_future_log_segments_are_unlinked_before_and_after_swap(manager,
     copy_all(manager.logs[TP], future, max_bytes=1)
 
     def apply_retention() -> None:
-        deletion = future.log.delete_old_segments(clock.now)
+        deletion = future.log.delete_old_segments(clock.now_ms())
         deletion.rename()
         future.log.complete_deletion(deletion)
 
@@ -252,7 +252,7 @@ def test_deleted_future_log_segments_are_unlinked_before_and_after_swap(manager,
     swap(manager, TP)
     log = manager.logs[TP]
     assert [name for name in os.listdir(log.path) if name.endswith(".deleted")]
-    calls = manager.take_due_deletions(clock.now)
+    calls = manager.take_due_deletions(clock.now_ms())
     assert [log_dir for log_dir, _ in calls] == [manager.dirs[1]]
     for _, unlink in calls:
         unlink()

@@ -164,9 +164,9 @@ def test_deleted_log_is_renamed_immediately_and_unlinked_after_delay(start_manag
     assert tp not in manager.logs
     (name,) = [name for name in os.listdir(tmp_path) if name.startswith("t-0")]
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now + 59_999)
+    manager.deleted_logs.purge(clock.now_ms() + 59_999)
     assert (tmp_path / name).exists()
-    assert manager.deleted_logs.purge(clock.now + 60_000) == 1
+    assert manager.deleted_logs.purge(clock.now_ms() + 60_000) == 1
     assert not (tmp_path / name).exists()
     assert len(found.region.read()) == found.size
     found.region.release()

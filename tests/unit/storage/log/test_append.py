@@ -84,7 +84,7 @@ def test_batches_without_timestamp_fill_segment_exactly(open_log, origin):
 def test_empty_segment_does_not_roll_by_size_or_time(open_log, clock, timestamp):
     stats = StorageStats()
     log = open_log(segment_bytes=len(batch(timestamp=timestamp)), segment_ms=1000, stats=stats)
-    clock.now += 5000
+    clock.wall_ms += 5000
     append(log, timestamp=timestamp)
     assert (segment_base_offsets(log), stats.rolled_segments) == ([0], 0)
 
@@ -128,10 +128,10 @@ def test_rolling_timestamp_survives_restart(open_log):
 def test_batches_without_timestamp_roll_by_wall_clock_on_append(open_log, clock):
     log = open_log(segment_ms=1000)
     append(log, timestamp=-2, value=b"x")  # negative timestamps are ignored
-    clock.now += 1000
+    clock.wall_ms += 1000
     append(log, timestamp=-1)
     assert segment_base_offsets(log) == [0]
-    clock.now += 1
+    clock.wall_ms += 1
     assert segment_base_offsets(log) == [0]
     append(log, timestamp=-1)
     assert segment_base_offsets(log) == [0, 2]

@@ -44,11 +44,11 @@ def test_timestamp_type_change_affects_only_new_batches(open_log, clock):
     log = open_log()
     append(log, 2, timestamp=NOW - 50)
     log.config = LogConfig(**APPEND_TIME)
-    clock.now += 1000
+    clock.wall_ms += 1000
     result = append(log, 2, timestamp=NOW - 50)
-    assert result.log_append_time_ms == clock.now
+    assert result.log_append_time_ms == clock.now_ms()
     log.config = LogConfig()
-    clock.now += 1000
+    clock.wall_ms += 1000
     assert append(log, timestamp=NOW - 50).log_append_time_ms == -1
     data = read_all(log)
     kinds = [header.timestamp_type for header in batch_headers(data)]
@@ -64,15 +64,15 @@ def test_timestamp_type_change_affects_only_new_batches(open_log, clock):
 def test_roll_search_and_retention_use_log_append_time(open_log, clock):
     log = open_log(segment_ms=1000, retention_ms=500, **APPEND_TIME)
     append(log, timestamp=NOW - 10**9)
-    clock.now += 1000
+    clock.wall_ms += 1000
     append(log, timestamp=NOW - 10**9)
     assert segment_base_offsets(log) == [0]
-    clock.now += 1
+    clock.wall_ms += 1
     append(log, timestamp=NOW - 10**9)
     assert segment_base_offsets(log) == [0, 2]
     assert offset_for_timestamp(log, NOW + 1, max_offset=3).offset == 1
-    assert log.delete_old_segments(clock.now + 499) is None
-    assert log.delete_old_segments(clock.now + 500).segment_count == 1
+    assert log.delete_old_segments(clock.now_ms() + 499) is None
+    assert log.delete_old_segments(clock.now_ms() + 500).segment_count == 1
 
 
 @pytest.mark.parametrize("settings", [{}, APPEND_TIME])

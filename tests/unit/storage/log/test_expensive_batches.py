@@ -34,7 +34,7 @@ def allocating_only_copies():
 @pytest.fixture
 def log_with(open_log, clock):
     def create(bomb):
-        clock.now = parse_header(bomb).max_timestamp
+        clock.wall_ms = parse_header(bomb).max_timestamp
         log = open_log(cleanup_policy=("compact",))
         log.append(bytearray(bomb), leader_epoch=0)
         log.advance_high_watermark(log.log_end_offset)
@@ -65,7 +65,7 @@ def test_compaction_and_verification_stream_the_records(log_with, fs, clock, sha
 )
 def test_timestamp_search_hands_over_an_expensive_batch(log_with, clock, shape, codec, size):
     log = log_with(build_bomb(shape, codec, size))
-    search = log.plan_timestamp_search(clock.now, max_offset=log.log_end_offset)
+    search = log.plan_timestamp_search(clock.now_ms(), max_offset=log.log_end_offset)
     assert search.run().offset == log.log_end_offset - 1
     search.run_expensive = None
     with pytest.raises(PoolLimitExceeded):

@@ -55,32 +55,32 @@ def test_flush_is_due_with_flush_on_append_but_not_by_default(open_log):
 
 def test_flush_ms_counts_from_last_flush_only_when_dirty(open_log, clock):
     log = open_log(flush_ms=1000)
-    assert log.durability.ms_until_flush(clock.now + 5000) is None
+    assert log.durability.ms_until_flush(clock.now_ms() + 5000) is None
     append(log)
-    assert [log.durability.ms_until_flush(clock.now + elapsed_ms) for elapsed_ms in (0, 999, 1000, 9000)] == [
+    assert [log.durability.ms_until_flush(clock.now_ms() + elapsed_ms) for elapsed_ms in (0, 999, 1000, 9000)] == [
         1000,
         1,
         0,
         0,
     ]
-    assert log.durability.ms_until_flush(clock.now - 3_600_000) == 1000, (
+    assert log.durability.ms_until_flush(clock.now_ms() - 3_600_000) == 1000, (
         "the delay is capped at flush.ms if the clock moves backwards"
     )
-    clock.now += 400
+    clock.wall_ms += 400
     log.flush()
-    assert log.durability.ms_until_flush(clock.now + 1000) is None
+    assert log.durability.ms_until_flush(clock.now_ms() + 1000) is None
     append(log)
-    assert log.durability.ms_until_flush(clock.now) == 1000
+    assert log.durability.ms_until_flush(clock.now_ms()) == 1000
 
 
 def test_zero_flush_ms_is_always_due_and_default_never(open_log, clock):
     log = open_log(flush_ms=0)
     append(log)
-    assert log.durability.ms_until_flush(clock.now) == 0
+    assert log.durability.ms_until_flush(clock.now_ms()) == 0
     log.close()
     log = open_log(clean=True)
     append(log)
-    assert log.durability.ms_until_flush(clock.now + 10**15) is None
+    assert log.durability.ms_until_flush(clock.now_ms() + 10**15) is None
 
 
 def test_roll_invokes_callback_and_flushes_only_sealed_segment(open_log, synced):

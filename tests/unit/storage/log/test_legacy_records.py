@@ -341,13 +341,13 @@ def test_legacy_segments_expire_by_timestamp_or_modification_time(open_legacy_lo
     }
     log = open_legacy_log(content, retention_ms=11_000)
     for base, age_ms in ((0, 99_000), (1, 0)):
-        stamp_ns = (clock.now - age_ms) * 1_000_000
+        stamp_ns = (clock.now_ms() - age_ms) * 1_000_000
         os.utime(os.path.join(log.path, f"{base:020}.log"), ns=(stamp_ns, stamp_ns))
-    assert log.delete_old_segments(clock.now) is None
-    clock.now += 1001
-    assert log.delete_old_segments(clock.now) is not None
+    assert log.delete_old_segments(clock.now_ms()) is None
+    clock.wall_ms += 1001
+    assert log.delete_old_segments(clock.now_ms()) is not None
     assert (log.log_start_offset, log.segment_count) == (1, 1)
-    assert log.delete_old_segments(clock.now) is None
-    clock.now += 10_000
-    assert log.delete_old_segments(clock.now) is not None
+    assert log.delete_old_segments(clock.now_ms()) is None
+    clock.wall_ms += 10_000
+    assert log.delete_old_segments(clock.now_ms()) is not None
     assert log.log_start_offset == 2

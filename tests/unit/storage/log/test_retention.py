@@ -198,7 +198,7 @@ def test_epochs_below_log_start_are_removed_from_checkpoint(open_small):
 
 def test_deleted_files_remain_until_delay_elapses(open_small, clock, fs):
     log = open_small(file_delete_delay_ms=500)
-    clock.now = LATER
+    clock.wall_ms = LATER
     fill(log, 2)
     expire(log)
     deletions = log._state.deletions
@@ -211,7 +211,7 @@ def test_zero_delay_makes_files_due_immediately(open_small, clock, fs):
     log = open_small(file_delete_delay_ms=0)
     fill(log, 2)
     expire(log)
-    unlink_files(fs, log._state.deletions.pop_due(clock.now))
+    unlink_files(fs, log._state.deletions.pop_due(clock.now_ms()))
     assert deleted_files(log) == []
 
 

@@ -49,8 +49,10 @@ def test_files_and_snapshot_are_renamed_and_scheduled_after_delay(log, clock, fs
     ]
     log.complete_deletion(deletion)
     deletions = log._state.deletions
-    assert deletions.next_due_ms() == clock.now + 1000
-    assert sorted(deletions.pop_due(clock.now + 1000)) == [f"{log.path}/{name}" for name in first_segment_files(log)]
+    assert deletions.next_due_ms() == clock.now_ms() + 1000
+    assert sorted(deletions.pop_due(clock.now_ms() + 1000)) == [
+        f"{log.path}/{name}" for name in first_segment_files(log)
+    ]
 
 
 def test_delay_change_does_not_affect_scheduled_unlinks(log, clock):
@@ -58,7 +60,7 @@ def test_delay_change_does_not_affect_scheduled_unlinks(log, clock):
     deletion.rename()
     log.complete_deletion(deletion)
     log.config = type(log.config)(file_delete_delay_ms=5)
-    assert log._state.deletions.next_due_ms() == clock.now + 1000
+    assert log._state.deletions.next_due_ms() == clock.now_ms() + 1000
 
 
 def test_retained_snapshots_are_not_deleted(log):

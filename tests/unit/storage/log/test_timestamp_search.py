@@ -202,8 +202,8 @@ def test_segment_deletion_invalidates_search(open_log, clock):
     for number in range(20):
         append(log, timestamp=NOW + number)
     before, after = log.plan_timestamp_search(NOW + 1, max_offset=20), log.plan_timestamp_search(NOW + 1, max_offset=20)
-    clock.now += 1010
-    deletion = log.delete_old_segments(clock.now)
+    clock.wall_ms += 1010
+    deletion = log.delete_old_segments(clock.now_ms())
     assert before.run().offset == 1
     assert not log.is_search_valid(before)
     deletion.rename()

@@ -14,7 +14,8 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost, request_context
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import OTHER_ID, PartitionHost, request_context
 from tests.support.recording_watcher import RecordingWatcher
 
 

@@ -32,8 +32,9 @@ from odradek.protocol.messages.fetch import (
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion, Region
+from tests.support.clocks import NOW_MS
 from tests.support.handlers import await_operation
-from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
 from tests.support.waiting import settle, wait_until
 
 TOPIC_NAME_VERSION = 12

@@ -23,7 +23,8 @@ from odradek.protocol.messages.list_offsets import (
 )
 from odradek.storage.remote.layout import data_range
 from tests.support import batches
-from tests.support.partition_host import NODE_ID, NOW_MS, PartitionHost
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import NODE_ID, PartitionHost
 from tests.support.remote_reader import TieredHost, open_tiered_host
 from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import Consumer

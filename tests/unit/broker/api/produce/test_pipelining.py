@@ -15,9 +15,9 @@ from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
+from tests.support.clocks import NOW_MS, advance_loop_time
 from tests.support.log_dir_moves import LogDirMoveHarness
-from tests.support.loop_clock import advance_loop_time
-from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID
+from tests.support.partition_host import NODE_ID, OTHER_ID
 from tests.support.produce_pipeline import ProduceServer, produce, read_values
 from tests.support.waiting import settle
 

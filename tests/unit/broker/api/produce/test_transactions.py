@@ -25,8 +25,9 @@ from odradek.protocol.messages.produce import (
 )
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import NOW_MS
 from tests.support.handlers import call_handler
-from tests.support.partition_host import NOW_MS, PartitionHost, request_context, topic_id_for
+from tests.support.partition_host import PartitionHost, request_context, topic_id_for
 from tests.support.transaction_verifier import ScriptedVerifier
 
 PRODUCER_ID = 7

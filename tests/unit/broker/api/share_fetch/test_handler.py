@@ -40,9 +40,9 @@ from odradek.protocol.messages.share_fetch import ForgottenTopic, ShareFetchRequ
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import AppendOrigin
 from tests.support import batches
+from tests.support.clocks import NOW_MS, advance_loop_time
 from tests.support.fake_persister import FakePersister
-from tests.support.loop_clock import advance_loop_time
-from tests.support.partition_host import NODE_ID, NOW_MS, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
 from tests.support.waiting import settle
 
 TOPIC_ID = topic_id_for("jobs")

@@ -30,7 +30,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import TooManyProducers
 from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
-from tests.support.partition_host import NOW_MS, OTHER_ID, PartitionHost, request_context
+from tests.support.clocks import NOW_MS
+from tests.support.partition_host import OTHER_ID, PartitionHost, request_context
 from tests.support.waiting import settle
 
 E = ErrorCode

@@ -18,8 +18,8 @@ from odradek.storage.compaction.offset_map import SLOT_BYTES
 from odradek.storage.compaction.task import CleaningProgress
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.swap import SegmentSwap
+from tests.support.clocks import NOW_MS
 from tests.support.log_cleaner import COMPACT, CleanerHarness
-from tests.support.partition_host import NOW_MS
 from tests.support.waiting import settle
 
 SCHEDULED = replace(COMPACT, delivery_mode="scheduled")

@@ -16,6 +16,7 @@ from odradek.broker.background.moves.worker import worker_index
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.types import TopicPartition
+from tests.support.clocks import NOW_MS
 from tests.support.log_dir_moves import (
     CONFIG,
     LogDirMoveHarness,
@@ -23,7 +24,6 @@ from tests.support.log_dir_moves import (
     normalized_dir_names,
     read_log_bytes,
 )
-from tests.support.partition_host import NOW_MS
 from tests.support.waiting import settle
 
 

@@ -21,8 +21,8 @@ from odradek.broker.web.console.peers import READERS, decode_reply, serve_read
 from odradek.broker.web.console.resources import merge_topics
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.protocol.records.builder import build_batch
+from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness
-from tests.support.partition_host import NOW_MS
 
 
 @pytest.fixture
