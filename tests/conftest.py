@@ -17,9 +17,9 @@ from odradek import _compiled
 from tests.support import java, sweeps
 from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
 from tests.support.cluster import ClusterFactory, open_cluster_factory
-from tests.support.fault_proxy import FaultProxy
 from tests.support.postgres import Postgres
 from tests.support.prerequisites import is_ci, require_program
+from tests.support.proxies import HttpProxy
 from tests.support.seaweedfs import S3Location, SeaweedFS
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
@@ -227,7 +227,7 @@ def s3_location(seaweedfs: SeaweedFS) -> S3Location:
 
 
 @pytest.fixture
-def fault_proxy(seaweedfs: SeaweedFS) -> Iterator[FaultProxy]:
+def fault_proxy(seaweedfs: SeaweedFS) -> Iterator[HttpProxy]:
     """A proxy for the shared S3 server. Connect to `s3_location._replace(endpoint=fault_proxy.endpoint)`."""
-    with FaultProxy(seaweedfs.endpoint) as proxy:
+    with HttpProxy(seaweedfs.endpoint) as proxy:
         yield proxy

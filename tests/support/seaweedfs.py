@@ -28,7 +28,7 @@ START_TIMEOUT_S = 60.0
 
 
 class S3Location(NamedTuple):
-    """A prefix in a bucket. To go through a FaultProxy, replace the endpoint."""
+    """A prefix in a bucket. To go through a HttpProxy, replace the endpoint."""
 
     endpoint: str
     prefix: str

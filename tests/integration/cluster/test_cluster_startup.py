@@ -12,8 +12,8 @@ from tests.support import batches
 from tests.support.broker import READY_LINE, BrokerFactory, BrokerProcess
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.http_client import http_get
+from tests.support.proxies import TcpProxy
 from tests.support.raw_client import RawClient, eventually
-from tests.support.tcp_proxy import TcpProxy
 
 POSTGRES_URL = "odradek.cluster.postgres.url"
 STORE_URL = "odradek.object.store.url"

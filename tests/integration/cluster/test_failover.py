@@ -15,8 +15,8 @@ from tests.support import batches
 from tests.support.broker import READY_LINE
 from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.http_client import http_get
+from tests.support.proxies import TcpProxy
 from tests.support.raw_client import ConnectionClosed, eventually, produce_values
-from tests.support.tcp_proxy import TcpProxy
 
 PARTITION_COUNT = 6
 

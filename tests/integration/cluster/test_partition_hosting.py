@@ -19,8 +19,8 @@ from tests.support import batches
 from tests.support.admin import delete_records, set_configs
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.postgres import Postgres
+from tests.support.proxies import TcpProxy
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
-from tests.support.tcp_proxy import TcpProxy
 from tests.support.transactional_producer import describe_producers, write_marker
 from tests.support.wire import Struct
 

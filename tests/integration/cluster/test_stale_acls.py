@@ -9,8 +9,8 @@ import pytest
 from odradek.testing import EmbeddedBroker
 from tests.support import batches
 from tests.support.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.proxies import TcpProxy
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
-from tests.support.tcp_proxy import TcpProxy
 
 AUTHORIZER = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",

@@ -36,8 +36,8 @@ from tests.support import batches
 from tests.support.partition_host import OTHER_ID, PartitionHost
 from tests.support.postgres import Postgres
 from tests.support.produce_pipeline import ProducePeer, ProduceServer, produce, read_values
+from tests.support.proxies import TcpProxy
 from tests.support.sim.logs import read_all
-from tests.support.tcp_proxy import TcpProxy
 from tests.support.waiting import wait_until
 
 

@@ -15,10 +15,10 @@ from tests.support import admin, batches, cli, java, offsets
 from tests.support.broker import BrokerFactory, BrokerProcess
 from tests.support.client_host import ClientHost
 from tests.support.consumers import PYTHON_CONSUMERS, ConsumerFactory, ConsumerSpec, JavaConsumer
-from tests.support.fault_proxy import Fault, FaultProxy
 from tests.support.metrics_scraper import scrape
 from tests.support.ports import free_port
 from tests.support.prerequisites import skip_or_fail
+from tests.support.proxies import Fault, HttpProxy
 from tests.support.raw_client import RawClient, eventually
 from tests.support.seaweedfs import S3Location
 from tests.support.tiered import (
@@ -154,7 +154,7 @@ def test_the_cache_serves_tls_follows_its_limit_and_is_discarded_after_a_crash(
 
 @pytest.mark.external
 def test_faults_of_an_s3_server_are_retried_and_are_not_damage(
-    broker_factory: BrokerFactory, s3_location: S3Location, fault_proxy: FaultProxy
+    broker_factory: BrokerFactory, s3_location: S3Location, fault_proxy: HttpProxy
 ) -> None:
     environment = s3_location._replace(endpoint=fault_proxy.endpoint).environment
     broker = broker_factory(tiered_properties(s3_location.url), environment=environment)

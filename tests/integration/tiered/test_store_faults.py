@@ -10,7 +10,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, parse_segment_key
 from tests.support import batches
 from tests.support.broker import BrokerProcess
-from tests.support.fault_proxy import Fault, FaultProxy
+from tests.support.proxies import Fault, HttpProxy
 from tests.support.raw_client import RawClient, eventually
 from tests.support.seaweedfs import SECRET_KEY, S3Location
 from tests.support.tiered import (
@@ -25,7 +25,7 @@ TIMEOUT_S = 120
 
 
 @pytest.fixture
-def broker(s3_location: S3Location, fault_proxy: FaultProxy, tmp_path: Path) -> Iterator[BrokerProcess]:
+def broker(s3_location: S3Location, fault_proxy: HttpProxy, tmp_path: Path) -> Iterator[BrokerProcess]:
     properties = tiered_properties(s3_location.url) | {"odradek.remote.orphan.sweep.interval.ms": "300"}
     environment = s3_location._replace(endpoint=fault_proxy.endpoint).environment | {"AWS_TIMEOUT": "1s"}
     broker = BrokerProcess(tmp_path, properties, environment=environment)
@@ -69,7 +69,7 @@ def list_segment_objects(location: S3Location, topic: str) -> list[int]:
 
 
 def test_random_faults_lose_nothing_and_leave_no_orphan(
-    broker: BrokerProcess, s3_location: S3Location, fault_proxy: FaultProxy, rng: random.Random
+    broker: BrokerProcess, s3_location: S3Location, fault_proxy: HttpProxy, rng: random.Random
 ):
     # Each topic's segments hold this many batches. The large ones need multipart uploads.
     batches_per_segment = {"small": 2, "large": 15}
@@ -103,7 +103,7 @@ def test_random_faults_lose_nothing_and_leave_no_orphan(
 
 @pytest.mark.parametrize("fault", [Fault.TIMEOUT, Fault.UNAVAILABLE], ids=lambda fault: fault.name)
 def test_outage_affects_only_remote_reads_and_deletes_nothing(
-    broker: BrokerProcess, fault_proxy: FaultProxy, rng: random.Random, fault: Fault
+    broker: BrokerProcess, fault_proxy: HttpProxy, rng: random.Random, fault: Fault
 ):
     with RawClient((broker.host, broker.port)) as client:
         create_tiered_topic(client, "t")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.fault_proxy import Fault, FaultProxy
+from tests.support.proxies import Fault, HttpProxy
 from tests.support.raw_client import RawClient, eventually
 from tests.support.seaweedfs import SECRET_KEY, S3Location
 from tests.support.tiered import (
@@ -102,7 +102,7 @@ def test_broker_with_remote_segments_starts_with_wrong_credentials(s3_location: 
 
 @pytest.mark.parametrize("fault", [Fault.TIMEOUT, Fault.UNAVAILABLE], ids=lambda fault: fault.name)
 def test_unavailable_store_is_claimed_later(
-    broker_factory: BrokerFactory, s3_location: S3Location, fault_proxy: FaultProxy, fault: Fault
+    broker_factory: BrokerFactory, s3_location: S3Location, fault_proxy: HttpProxy, fault: Fault
 ):
     fault_proxy.fail_requests(fault)
     environment = s3_location._replace(endpoint=fault_proxy.endpoint).environment

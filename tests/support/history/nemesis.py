@@ -21,9 +21,9 @@ from tests.support.cluster import TIMEOUT_S, Cluster
 from tests.support.history.workload import SHORT_GROUP_TIMEOUTS
 from tests.support.ports import free_port
 from tests.support.postgres import USER, Postgres
+from tests.support.proxies import TcpProxy
 from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location
-from tests.support.tcp_proxy import TcpProxy
 
 NODE_IDS = (1, 2, 3)
 MAX_OUTAGE_S = 3.0

@@ -8,7 +8,6 @@ waits at startup until the previous instance's transaction has ended.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
@@ -24,6 +23,7 @@ from tests.support.history.clients.base import (
     TransformClient,
     TransformOptions,
 )
+from tests.support.loop_thread import LoopThread
 
 CALL_TIMEOUT_S = 30.0
 _T = TypeVar("_T")
@@ -34,8 +34,7 @@ class AioClient(TransformClient):
 
     def __init__(self, options: TransformOptions) -> None:
         super().__init__(options)
-        self._loop = asyncio.new_event_loop()
-        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+        self._thread = LoopThread(CALL_TIMEOUT_S)
         self._sent: list[tuple[asyncio.Future[Any], Callable[[int], None]]] = []
         self._call(self._start())
 
@@ -105,13 +104,8 @@ class AioClient(TransformClient):
 
     def _call(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine, converting failures to AbortableError or FatalClientError."""
-
-        async def with_timeout() -> _T:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
-                return await coroutine
-
         try:
-            return asyncio.run_coroutine_threadsafe(with_timeout(), self._loop).result()
+            return self._thread.call(lambda: coroutine)
         except KafkaError as failure:
             manager = self._producer._txn_manager
             if manager is not None and manager.state.name == "ABORTABLE_ERROR":

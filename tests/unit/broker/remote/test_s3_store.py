@@ -20,8 +20,8 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.config.errors import InvalidConfig
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.metadata import ObjectRange
-from tests.support.fault_proxy import Fault, FaultProxy
 from tests.support.ports import free_port
+from tests.support.proxies import Fault, HttpProxy
 from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location, use_environment
 
@@ -166,7 +166,7 @@ def environment() -> dict[str, str]:
 @pytest.fixture
 async def store(
     s3_location: S3Location,
-    fault_proxy: FaultProxy,
+    fault_proxy: HttpProxy,
     stats: RemoteStats,
     environment: dict[str, str],
     monkeypatch: pytest.MonkeyPatch,
@@ -181,7 +181,7 @@ async def store(
 
 @pytest.mark.parametrize("environment", [{"AWS_TIMEOUT": "1s"}], ids=["short-timeout"])
 @pytest.mark.parametrize("fault", Fault, ids=lambda item: item.name)
-async def test_single_fault_is_retried(store: ObjectStore, fault_proxy: FaultProxy, fault: Fault):
+async def test_single_fault_is_retried(store: ObjectStore, fault_proxy: HttpProxy, fault: Fault):
     fault_proxy.fail_requests(fault, count=1)
     await store.put("b", b"abcdef")
     fault_proxy.fail_requests(fault, count=1)
@@ -191,9 +191,7 @@ async def test_single_fault_is_retried(store: ObjectStore, fault_proxy: FaultPro
 
 @pytest.mark.parametrize("environment", [{"AWS_TIMEOUT": "1s"}], ids=["short-timeout"])
 @pytest.mark.parametrize("fault", [Fault.UNAVAILABLE, Fault.TIMEOUT, Fault.TRUNCATE], ids=lambda item: item.name)
-async def test_lasting_fault_is_an_outage(
-    store: ObjectStore, fault_proxy: FaultProxy, stats: RemoteStats, fault: Fault
-):
+async def test_lasting_fault_is_an_outage(store: ObjectStore, fault_proxy: HttpProxy, stats: RemoteStats, fault: Fault):
     fault_proxy.fail_requests(fault)
     requests = store.get("a"), store.get_range(ObjectRange("a", 0, 10)), anext(store.list()), store.delete(["b"])
     errors = await asyncio.gather(*requests, return_exceptions=True)
@@ -204,26 +202,26 @@ async def test_lasting_fault_is_an_outage(
     assert stats.store_error is None
 
 
-async def test_claim_succeeds_if_the_response_to_its_write_is_lost(store: ObjectStore, fault_proxy: FaultProxy):
+async def test_claim_succeeds_if_the_response_to_its_write_is_lost(store: ObjectStore, fault_proxy: HttpProxy):
     fault_proxy.fail_requests(Fault.LOSE_RESPONSE, method="PUT", count=1)
     await ObjectStore(f"{store.url}/other").claim("cluster")
     assert fault_proxy.injected
 
 
-async def test_many_objects_are_deleted_with_one_request(store: ObjectStore, fault_proxy: FaultProxy):
+async def test_many_objects_are_deleted_with_one_request(store: ObjectStore, fault_proxy: HttpProxy):
     fault_proxy.requests.clear()
     await store.delete([f"{number}" for number in range(1000)])
     assert len(fault_proxy.requests) == 1
 
 
-async def test_object_in_one_piece_is_written_with_one_request(store: ObjectStore, fault_proxy: FaultProxy):
+async def test_object_in_one_piece_is_written_with_one_request(store: ObjectStore, fault_proxy: HttpProxy):
     fault_proxy.requests.clear()
     await store.put("b", data := b"0123456789" * (PART_BYTES // 6))
     assert len(fault_proxy.requests) == 1
     assert await store.get("b") == data
 
 
-def is_aborted(proxy: FaultProxy) -> bool:
+def is_aborted(proxy: HttpProxy) -> bool:
     return any(method == "DELETE" and "uploadId=" in uri for method, uri in proxy.requests)
 
 
@@ -237,14 +235,14 @@ async def stream_parts(count: int, then: Exception | asyncio.Event | None = None
 
 
 @pytest.mark.parametrize(("method", "uri"), [("PUT", "partNumber=1&"), ("PUT", "partNumber=6&"), ("POST", "uploadId")])
-async def test_failed_upload_is_aborted(store: ObjectStore, fault_proxy: FaultProxy, method: str, uri: str):
+async def test_failed_upload_is_aborted(store: ObjectStore, fault_proxy: HttpProxy, method: str, uri: str):
     fault_proxy.fail_requests(Fault.UNAVAILABLE, method=method, uri=uri)
     with pytest.raises(RemoteStorageError, match="503"):
         await store.put("b", stream_parts(6))
     await asyncio.to_thread(eventually, lambda: is_aborted(fault_proxy))
 
 
-async def test_upload_is_aborted_if_its_source_fails(store: ObjectStore, fault_proxy: FaultProxy, stats: RemoteStats):
+async def test_upload_is_aborted_if_its_source_fails(store: ObjectStore, fault_proxy: HttpProxy, stats: RemoteStats):
     with pytest.raises(OSError, match="local disk"):
         await store.put("b", stream_parts(2, OSError("local disk")))
     await asyncio.to_thread(eventually, lambda: is_aborted(fault_proxy))
@@ -253,7 +251,7 @@ async def test_upload_is_aborted_if_its_source_fails(store: ObjectStore, fault_p
 
 @pytest.mark.parametrize("held_uri", ["uploads", "partNumber=1&"])
 async def test_cancelled_upload_is_aborted(
-    store: ObjectStore, fault_proxy: FaultProxy, s3_location: S3Location, held_uri: str
+    store: ObjectStore, fault_proxy: HttpProxy, s3_location: S3Location, held_uri: str
 ):
     fault_proxy.fail_requests(Fault.DELAY_RESPONSE, uri=held_uri)
     upload = asyncio.create_task(store.put("b", stream_parts(2, asyncio.Event())))

@@ -1,19 +1,21 @@
-"""An HTTP proxy that injects faults and latency between a client and an object store."""
+"""Proxies that inject faults: `TcpProxy` for any connection, and `HttpProxy` for single requests to an object store."""
 
 from __future__ import annotations
 
 import asyncio
 import enum
 import random
-import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPHeaders, HTTPServerRequest, ResponseStartLine
 from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
+from tests.support.loop_thread import LoopThread
 from tests.support.ports import free_port
 
 _MAX_BODY_BYTES = 1 << 30
@@ -22,7 +24,7 @@ _SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Injected fault</Message></Er
 
 
 class Fault(enum.Enum):
-    """The fault injected into one request. A held request waits for `FaultProxy.heal`, so it usually times out."""
+    """The fault injected into one request. A held request waits for `HttpProxy.heal`, so it usually times out."""
 
     UNAVAILABLE = "status 503; the request is not applied"
     DISCONNECT = "the connection is closed; the request is not applied"
@@ -40,7 +42,7 @@ class Request(NamedTuple):
     uri: str
 
 
-class FaultProxy:
+class HttpProxy:
     """Forwards requests to `upstream` from its own thread. Use it as a context manager.
 
     Attributes:
@@ -61,18 +63,15 @@ class FaultProxy:
         self.injected: Counter[Fault] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
         self._healed = asyncio.Event()
-        self._stopped = asyncio.Event()
-        self._started = threading.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name="fault-proxy", daemon=True)
 
-    def __enter__(self) -> FaultProxy:
-        self._thread.start()
-        assert self._started.wait(_TIMEOUT_S), "the proxy did not start"
+    def __enter__(self) -> HttpProxy:
+        self._thread = LoopThread()
+        self._thread.call(self._start)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._loop.call_soon_threadsafe(self._stopped.set)
-        self._thread.join(_TIMEOUT_S)
+        self._thread.call(self._stop)
+        self._thread.close()
 
     @property
     def active_requests(self) -> int:
@@ -100,29 +99,28 @@ class FaultProxy:
     def heal(self) -> None:
         """Stop injecting faults and release the held requests."""
         self.choose_fault = lambda request: None
-        self._loop.call_soon_threadsafe(self._release_held_requests)
+        self._thread.call(self._release_held_requests)
 
     def _release_held_requests(self) -> None:
         self._healed.set()
         self._healed = asyncio.Event()
 
-    async def _serve(self) -> None:
-        self._loop = asyncio.get_running_loop()
+    def _start(self) -> None:
         limits = {"max_body_size": _MAX_BODY_BYTES, "max_buffer_size": _MAX_BODY_BYTES}
         self._client = SimpleAsyncHTTPClient(force_instance=True, max_clients=1000, **limits)
-        server = HTTPServer(self._accept, chunk_size=1 << 20, **limits)
-        server.listen(self._port, "127.0.0.1")
-        self._started.set()
-        await self._stopped.wait()
-        server.stop()
-        await server.close_all_connections()
+        self._server = HTTPServer(self._accept, chunk_size=1 << 20, **limits)
+        self._server.listen(self._port, "127.0.0.1")
+
+    async def _stop(self) -> None:
+        self._server.stop()
+        await self._server.close_all_connections()
         self._client.close()
 
     def _accept(self, request: HTTPServerRequest) -> None:
         self.requests.append(Request(request.method, request.uri))
         if fault := self.choose_fault(self.requests[-1]):
             self.injected[fault] += 1
-        task = self._loop.create_task(self._handle(request, fault, self._healed))
+        task = asyncio.create_task(self._handle(request, fault, self._healed))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -177,3 +175,113 @@ class FaultProxy:
         # Tornado never completes a write to a connection that the client closes.
         connection.set_close_callback(lambda: written.done() or written.set_exception(ConnectionResetError()))
         await written
+
+
+@dataclass(eq=False)
+class _Connection:
+    writers: list[asyncio.StreamWriter]
+    loses_reply: bool = False
+
+    def abort(self) -> None:
+        for writer in self.writers:
+            writer.transport.abort()
+
+
+class TcpProxy:
+    """Forwards connections to a loopback port from its own thread. Use it as a context manager.
+
+    Each method has taken effect when it returns.
+
+    Attributes:
+        port: The port that clients connect to.
+        upstream_port: The port of the server. A change applies to new connections.
+        lost_reply_count: The number of replies that `lose_replies` has dropped.
+    """
+
+    def __init__(self, upstream_port: int) -> None:
+        self.port = free_port()
+        self.upstream_port = upstream_port
+        self.lost_reply_count = 0
+        self._connections: set[_Connection] = set()
+        self._is_refusing = False
+        self._marker = b""
+        self._replies_to_lose = 0
+        self._is_forwarding = asyncio.Event()
+
+    def __enter__(self) -> TcpProxy:
+        self._thread = LoopThread()
+        self._thread.call(self._start)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._thread.call(self._stop)
+        self._thread.close()
+
+    def blackhole(self) -> None:
+        """Hold all traffic until `heal`, which delivers it even if its sender has given up."""
+        self._thread.call(self._is_forwarding.clear)
+
+    def reset(self, *, refuse: bool = False) -> None:
+        """Close all connections and drop their held traffic. With `refuse`, also close new ones until `heal`."""
+        self._is_refusing = refuse
+        self._thread.call(self._abort_all)
+
+    def lose_replies(self, marker: bytes = b"", count: int = 1) -> None:
+        """Forward the next `count` requests that contain `marker`, but close their connections when the server replies.
+
+        The marker is searched in each read, so it should be near the start of a request.
+        """
+        self._marker, self._replies_to_lose = marker, count
+
+    def heal(self) -> None:
+        """Stop injecting faults."""
+        self._is_refusing, self._replies_to_lose = False, 0
+        self._thread.call(self._is_forwarding.set)
+
+    def _abort_all(self) -> None:
+        for connection in self._connections:
+            connection.abort()
+
+    async def _start(self) -> None:
+        self._is_forwarding.set()
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
+
+    async def _stop(self) -> None:
+        self._server.close()
+        self._is_forwarding.set()
+        while len(asyncio.all_tasks()) > 2:  # this task, and the one that keeps the loop running
+            self._abort_all()
+            await asyncio.sleep(0.001)
+
+    async def _accept(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
+        connection = _Connection([client_writer])
+        self._connections.add(connection)
+        with suppress(OSError):
+            if not self._is_refusing:
+                server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self.upstream_port)
+                connection.writers.append(server_writer)
+                await asyncio.gather(
+                    self._forward(connection, client_reader, server_writer, is_request=True),
+                    self._forward(connection, server_reader, client_writer, is_request=False),
+                )
+        connection.abort()
+        self._connections.remove(connection)
+
+    async def _forward(
+        self, connection: _Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_request: bool
+    ) -> None:
+        with suppress(OSError):
+            while data := await reader.read(1 << 18):
+                await self._is_forwarding.wait()
+                if writer.is_closing():
+                    break
+                if not is_request and connection.loses_reply:
+                    self.lost_reply_count += 1
+                    break
+                if is_request and self._replies_to_lose and not connection.loses_reply and self._marker in data:
+                    self._replies_to_lose -= 1
+                    connection.loses_reply = True
+                writer.write(data)
+                await writer.drain()
+        await self._is_forwarding.wait()
+        writer.close()
