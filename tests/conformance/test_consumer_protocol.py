@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 
 import pytest
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Producer
 
 from tests.support import tool_host
 from tests.support.broker import BrokerProcess, broker_class
+from tests.support.clients.librdkafka import GroupMember
 from tests.support.raw_client import eventually
 
 PROPERTIES = {
@@ -29,39 +29,6 @@ def fast_heartbeat_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     assert not broker.logged_errors(), broker.logged_errors()
 
 
-class BackgroundConsumer:
-    """A consumer thread that records its assignment and consumed offsets."""
-
-    def __init__(self, broker: BrokerProcess, group: str, *topics: str) -> None:
-        self.owned: list[tuple[str, int]] = []
-        self.consumed: set[tuple[str, int, int]] = set()
-        self._is_stopping = threading.Event()
-        self._consumer = Consumer(
-            {
-                "bootstrap.servers": broker.bootstrap,
-                "group.id": group,
-                "group.protocol": "consumer",
-                "auto.offset.reset": "earliest",
-                "log_level": 0,
-            }
-        )
-        self._consumer.subscribe(list(topics))
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def _run(self) -> None:
-        while not self._is_stopping.is_set():
-            message = self._consumer.poll(0.1)
-            self.owned = sorted((tp.topic, tp.partition) for tp in self._consumer.assignment())
-            if message is not None and message.error() is None:
-                self.consumed.add((message.topic(), message.partition(), message.offset()))
-        self._consumer.close()
-
-    def stop(self) -> None:
-        self._is_stopping.set()
-        self._thread.join(30)
-
-
 def _produce(broker: BrokerProcess, topic: str, partitions: int, count: int) -> None:
     producer = Producer({"bootstrap.servers": broker.bootstrap, "log_level": 0})
     for number in range(count):
@@ -75,8 +42,8 @@ def test_librdkafka_group_survives_rebalances_and_broker_crash(
     with fast_heartbeat_broker.connect() as client:
         client.create_topic(unique, 6)
     _produce(fast_heartbeat_broker, unique, 6, 300)
-    consumers = [BackgroundConsumer(fast_heartbeat_broker, unique, unique) for _ in range(3)]
-    by_regex = BackgroundConsumer(fast_heartbeat_broker, f"{unique}-regex", f"^{unique}.*")
+    consumers = [GroupMember(fast_heartbeat_broker.bootstrap, unique, [unique], "consumer") for _ in range(3)]
+    by_regex = GroupMember(fast_heartbeat_broker.bootstrap, f"{unique}-regex", [f"^{unique}.*"], "consumer")
     all_consumers = [*consumers, by_regex]
     try:
         eventually(
@@ -95,7 +62,7 @@ def test_librdkafka_group_survives_rebalances_and_broker_crash(
             lambda: len(set().union(*(consumer.consumed for consumer in consumers))) == 600,
             what="the group to consume all records",
         )
-        eventually(lambda: len(by_regex.consumed) == 600, what="the regex subscriber to consume all records")
+        eventually(lambda: len(set(by_regex.consumed)) == 600, what="the regex subscriber to consume all records")
         assert sorted(tp for consumer in consumers[1:] for tp in consumer.owned) == [(unique, n) for n in range(6)]
     finally:
         for consumer in all_consumers:

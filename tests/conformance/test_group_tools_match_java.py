@@ -18,7 +18,7 @@ from odradek.broker.client.groups import commit_offsets
 from tests.support import cli
 from tests.support.broker import BrokerProcess
 from tests.support.broker_pair import BrokerPair
-from tests.support.group_members import BackgroundConsumer, wait_until_stable
+from tests.support.group_members import CommittingMember, wait_until_stable
 from tests.support.raw_client import RawClient
 from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
 
@@ -162,7 +162,7 @@ class ToolEnvironment:
             commit_offsets(client, f"{name}simple", offsets)
         kinds = [("classic", ""), ("classic", "named"), ("consumer", "")]
         self.members = [
-            BackgroundConsumer(broker.bootstrap, f"{name}{kind}", [self._topic], kind, instance)
+            CommittingMember(broker.bootstrap, f"{name}{kind}", [self._topic], kind, instance)
             for kind, instance in kinds
         ]
         for kind, members in (("classic", 2), ("consumer", 1)):

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.support.broker import BrokerProcess
-from tests.support.group_members import BackgroundConsumer
+from tests.support.group_members import CommittingMember
 from tests.support.raw_client import eventually
 from tests.support.tool_host import KafkaTools
 
@@ -47,8 +47,8 @@ def topic(shared_broker: BrokerProcess, unique: str) -> str:
 def active_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> Iterator[tuple[str, str]]:
     """The id and protocol of a group whose only member has consumed all records."""
     group = f"{request.param}-{topic}"
-    member = BackgroundConsumer(bootstrap, group, [topic], request.param)
-    eventually(lambda: member.committed_count == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
+    member = CommittingMember(bootstrap, group, [topic], request.param)
+    eventually(lambda: len(member.consumed) == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
     yield group, request.param
     member.stop()
 
@@ -57,8 +57,8 @@ def active_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> 
 def empty_group(request: pytest.FixtureRequest, bootstrap: str, topic: str) -> str:
     """A group whose member has consumed all records and left."""
     group = f"{request.param}-{topic}"
-    member = BackgroundConsumer(bootstrap, group, [topic], request.param)
-    eventually(lambda: member.committed_count == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
+    member = CommittingMember(bootstrap, group, [topic], request.param)
+    eventually(lambda: len(member.consumed) == 2 * RECORDS_PER_PARTITION, what="everything read and committed")
     member.stop()
     return group
 

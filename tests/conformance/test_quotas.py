@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Callable
 
 import pytest
-from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
-from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
-from kafka import KafkaConsumer, KafkaProducer
 
 from tests.support.broker import BrokerFactory, BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
 from tests.support.quotas import set_quota
 
 QUOTA_BYTES_PER_S = 100_000
@@ -25,69 +21,10 @@ MIN_DURATION_S = COUNT * len(VALUE) / QUOTA_BYTES_PER_S - BURST_S
 """Time needed to transfer the data beyond the burst."""
 
 
-def _with_confluent(bootstrap: str, topic: str, client_id: str) -> int:
-    throttled: list[float] = []
-    config = {"bootstrap.servers": bootstrap, "client.id": client_id}
-    producer = Producer(
-        {**config, "batch.size": 50_000, "throttle_cb": lambda event: throttled.append(event.throttle_time)}
-    )
-    failures: list[object] = []
-    for _ in range(COUNT):
-        producer.produce(topic, VALUE, on_delivery=lambda error, _: failures.append(error) if error else None)
-    assert producer.flush(60) == 0 and not failures
-    assert max(throttled) > 0
-    consumer = Consumer({**config, "group.id": client_id, "auto.offset.reset": "earliest"})
-    consumer.subscribe([topic])
-    consumed = 0
-    deadline = time.monotonic() + 60
-    while consumed < COUNT and time.monotonic() < deadline:
-        consumed += sum(message.error() is None for message in consumer.consume(COUNT, 0.5))
-    consumer.close()
-    return consumed
-
-
-def _with_kafka_python(bootstrap: str, topic: str, client_id: str) -> int:
-    producer = KafkaProducer(bootstrap_servers=bootstrap, client_id=client_id)
-    sent = [producer.send(topic, VALUE) for _ in range(COUNT)]
-    producer.flush(60)
-    assert all(future.succeeded() for future in sent)
-    producer.close()
-    consumer = KafkaConsumer(
-        topic,
-        bootstrap_servers=bootstrap,
-        client_id=client_id,
-        auto_offset_reset="earliest",
-        consumer_timeout_ms=30_000,
-    )
-    consumed = 0
-    for _ in consumer:
-        consumed += 1
-        if consumed == COUNT:
-            break
-    consumer.close()
-    return consumed
-
-
-def _with_aiokafka(bootstrap: str, topic: str, client_id: str) -> int:
-    async def run() -> int:
-        async with AIOKafkaProducer(bootstrap_servers=bootstrap, client_id=client_id) as producer:
-            await asyncio.gather(*[await producer.send(topic, VALUE) for _ in range(COUNT)])
-        async with AIOKafkaConsumer(
-            topic, bootstrap_servers=bootstrap, client_id=client_id, auto_offset_reset="earliest"
-        ) as consumer:
-            consumed = 0
-            while consumed < COUNT:
-                await asyncio.wait_for(consumer.getone(), 60)
-                consumed += 1
-            return consumed
-
-    return asyncio.run(run())
-
-
-@pytest.mark.parametrize("run", [_with_confluent, _with_kafka_python, _with_aiokafka])
+@pytest.mark.parametrize("client", PYTHON_CLIENTS)
 @pytest.mark.slow
 def test_throttled_client_transfers_all_records_at_quota_rate(
-    broker_factory: BrokerFactory, unique: str, run: Callable[[str, str, str], int]
+    broker_factory: BrokerFactory, unique: str, client: str
 ) -> None:
     broker = broker_factory(PROPERTIES)
     with broker.connect() as admin:
@@ -95,8 +32,13 @@ def test_throttled_client_transfers_all_records_at_quota_rate(
         set_quota(
             admin, {"client-id": unique}, producer_byte_rate=QUOTA_BYTES_PER_S, consumer_byte_rate=QUOTA_BYTES_PER_S
         )
+        library, throttle_events, is_librdkafka = PYTHON_CLIENTS[client], [], client == "librdkafka"
+        config = {"batch_size": 50_000, "throttle_cb": throttle_events.append} if is_librdkafka else {}
         start_time = time.monotonic()
-        assert run(broker.bootstrap, unique, unique) == COUNT
+        with library.producer(broker.bootstrap, client_id=unique, **config) as producer:
+            producer.send_values(unique, [VALUE] * COUNT)
+        assert not is_librdkafka or max(event.throttle_time for event in throttle_events) > 0
+        assert len(library.read(broker.bootstrap, unique, COUNT, client_id=unique)) == COUNT
         assert time.monotonic() - start_time > 2 * MIN_DURATION_S * 0.8
 
 

@@ -11,9 +11,10 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.client_host import ClientHost
+from tests.support.clients import producer_factories
+from tests.support.clients.base import Producer
 from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, ClusterFactory
 from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
-from tests.support.producers import SyncProducer, producer_factories
 from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location
 
@@ -28,7 +29,7 @@ PAUSE_S = 0.05
 class Sender:
     """Writes increasing numbers to every partition. A transactional one aborts every third transaction."""
 
-    def __init__(self, producer: SyncProducer, first_number: int, *, is_transactional: bool) -> None:
+    def __init__(self, producer: Producer, first_number: int, *, is_transactional: bool) -> None:
         self._producer = producer
         self._numbers = itertools.count(first_number)
         self._is_transactional = is_transactional

@@ -23,9 +23,11 @@ from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.client_host import ClientHost
+from tests.support.clients import producer_factories
+from tests.support.clients.base import Producer, ProduceRejectedError
+from tests.support.clients.java import JavaProducer
 from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
 from tests.support.metrics_scraper import scrape
-from tests.support.producers import JavaProducer, ProduceRejectedError, SyncProducer, producer_factories
 from tests.support.raw_client import eventually
 from tests.support.transactional_producer import committed_records
 
@@ -207,12 +209,12 @@ def test_admin_client_lists_offsets_and_deletes_up_to_delivery_watermark(bootstr
 
 
 @pytest.fixture
-def make_producer(bootstrap: str, java_host: ClientHost | None) -> Callable[..., SyncProducer]:
+def make_producer(bootstrap: str, java_host: ClientHost | None) -> Callable[..., Producer]:
     """Return a producer factory that takes a client name, an optional transactional ID and options."""
     return lambda client, *arguments, **options: producer_factories(java_host)[client](bootstrap, *arguments, **options)
 
 
-def send_expecting_error(producer: SyncProducer, topic: str, timestamp_ms: int) -> str:
+def send_expecting_error(producer: Producer, topic: str, timestamp_ms: int) -> str:
     """Send a record that will be rejected and return the client's normalized error name."""
     with pytest.raises(ProduceRejectedError) as exc_info:
         producer.send(topic, 0, timestamp_ms, "refused")
@@ -221,7 +223,7 @@ def send_expecting_error(producer: SyncProducer, topic: str, timestamp_ms: int) 
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_producer_reports_invalid_timestamp_without_retrying(
-    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., SyncProducer]
+    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., Producer]
 ) -> None:
     # With idempotence, kafka-python fails all further records after one is rejected.
     producer = make_producer(client, **({"enable_idempotence": False} if client == "kafka-python" else {}))
@@ -237,7 +239,7 @@ def test_producer_reports_invalid_timestamp_without_retrying(
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_transaction_can_be_aborted_after_invalid_timestamp(
-    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., SyncProducer]
+    client: str, shared_broker: BrokerProcess, topic: Topic, make_producer: Callable[..., Producer]
 ) -> None:
     producer = make_producer(client, f"id-{topic.name}")
     with shared_broker.connect() as raw_client:
@@ -254,7 +256,7 @@ def test_transaction_can_be_aborted_after_invalid_timestamp(
     producer.close()
 
 
-def test_broker_error_message_reaches_client(topic: Topic, make_producer: Callable[..., SyncProducer]) -> None:
+def test_broker_error_message_reaches_client(topic: Topic, make_producer: Callable[..., Producer]) -> None:
     """kafka-python and Java show the broker's message; librdkafka and aiokafka substitute their own."""
     producer = make_producer("kafka-python")
     with pytest.raises(ProduceRejectedError, match=f"delivery.max.delay.ms allows {MAX_DELAY_MS} ms"):

@@ -15,7 +15,9 @@ import pytest
 from tests.support import batches
 from tests.support.broker import BrokerProcess, broker_class, is_reference_run
 from tests.support.client_host import ClientHost
-from tests.support.consumers import LATEST, ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.clients import producer_factories
+from tests.support.clients.base import LATEST, Producer
+from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
 from tests.support.delivery_checks import (
     UNCERTAINTY_MS,
     ExpectedDeliveries,
@@ -26,7 +28,6 @@ from tests.support.delivery_checks import (
     merge_received,
 )
 from tests.support.offsets import commit
-from tests.support.producers import SyncProducer, producer_factories
 from tests.support.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
@@ -170,7 +171,7 @@ class Scenario:
                 self._consumer_factories[client](self._broker.bootstrap, consumer_options)
             )
 
-    def _send_round(self, producers: dict[str, SyncProducer], timestamp_ms: int) -> None:
+    def _send_round(self, producers: dict[str, Producer], timestamp_ms: int) -> None:
         for name, producer in producers.items():
             for partition in (CLIENTS.index(name), SHARED_PARTITION):
                 producer.send(NON_TRANSACTIONAL_TOPIC, partition, timestamp_ms, f"{name} for {timestamp_ms}")
@@ -200,7 +201,7 @@ class Scenario:
             for partition in range(self.partitions):
                 commit(client, f"{name}-ahead", NON_TRANSACTIONAL_TOPIC, COMMITTED_OFFSET, partition=partition)
 
-    def _send_transactions(self, producers: dict[str, SyncProducer]) -> None:
+    def _send_transactions(self, producers: dict[str, Producer]) -> None:
         """Commit one transaction and abort another before they are due; commit a third after it is due."""
         for name, producer in producers.items():
             for end_transaction, count in ((producer.commit, 5), (producer.abort, 3), (None, 3)):

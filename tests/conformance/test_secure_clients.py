@@ -3,30 +3,55 @@
 from __future__ import annotations
 
 import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.clients import PYTHON_CLIENTS, java
+from tests.support.clients.base import StockClient
+from tests.support.clients.franz_go import FranzGo
 from tests.support.secure_broker import (
     MUTUAL_TLS,
     PASSWORD_MECHANISMS,
     SASL_MECHANISMS,
     SESSION_LIFETIME_MS,
     SPECIAL_USERS,
+    Login,
     SecureBroker,
 )
-from tests.support.secure_clients import Aiokafka, FranzGo, Java, KafkaPython, Librdkafka, StockClient
 
 MECHANISMS = (*SASL_MECHANISMS, MUTUAL_TLS)
 LOGIN_ERRORS = {
     # It retries until its bootstrap timeout, and drops a response that arrives together with the end of the stream.
-    KafkaPython: ("KafkaTimeoutError", "KafkaTimeoutError"),
-    Aiokafka: ("SaslAuthenticationFailed", "KafkaConnectionError"),
-    Librdkafka: ("_AUTHENTICATION", "SSL alert"),
-    Java: ("SaslAuthenticationException", "SslAuthenticationException"),
-    FranzGo: ("SASL_AUTHENTICATION_FAILED", "tls: "),
+    "kafka-python": ("KafkaTimeoutError", "KafkaTimeoutError"),
+    "aiokafka": ("SaslAuthenticationFailed", "KafkaConnectionError"),
+    "librdkafka": ("_AUTHENTICATION", "SSL alert"),
+    "java": ("SaslAuthenticationException", "SslAuthenticationException"),
+    "franz-go": ("SASL_AUTHENTICATION_FAILED", "tls: "),
 }
 """The error that each client raises or logs for rejected SASL credentials, and for a rejected certificate."""
+
+
+class Client:
+    """Produces the values "0", "1", ... one at a time, and consumes in a group that is named after the topic."""
+
+    def __init__(self, name: str, library: StockClient) -> None:
+        self.name = name
+        self._library = library
+
+    def produce(self, login: Login, topic: str, count: int, interval_s: float = 0, **config: object) -> None:
+        config = {**self._library.login_config(login), "enable_idempotence": True, **config}
+        with self._library.producer(login.bootstrap, **config) as producer:
+            for value in range(count):
+                producer.send_values(topic, [b"%d" % value])
+                time.sleep(interval_s)
+
+    def consume(self, login: Login, topic: str, count: int) -> list[str]:
+        config = {"group_id": topic, "auto_offset_reset": "earliest", "fetch_max_wait_ms": 100}
+        with self._library.consumer(login.bootstrap, **self._library.login_config(login), **config) as consumer:
+            consumer.subscribe(topic)
+            return [record.value.decode() for record in consumer.read(count)]  # closing commits them
 
 
 @pytest.fixture(
@@ -39,12 +64,12 @@ LOGIN_ERRORS = {
         pytest.param("franz-go", marks=pytest.mark.external),
     ],
 )
-def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> StockClient:
+def client(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Client | FranzGo:
     if request.param == "java":
-        return Java(request.getfixturevalue("client_host"))
+        return Client("java", java.create_client(request.getfixturevalue("client_host")))
     if request.param == "franz-go":
         return FranzGo(tmp_path_factory.mktemp("franz"))
-    return {"kafka-python": KafkaPython, "aiokafka": Aiokafka, "librdkafka": Librdkafka}[request.param]()
+    return Client(request.param, PYTHON_CLIENTS[request.param])
 
 
 def create_topic(broker: SecureBroker, name: str, *users: str) -> None:
@@ -56,7 +81,7 @@ def create_topic(broker: SecureBroker, name: str, *users: str) -> None:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_round_trip(client: StockClient, mechanism: str, secure_broker: SecureBroker, unique: str):
+def test_round_trip(client: Client, mechanism: str, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
     login = secure_broker.login(mechanism, "alice")
     client.produce(login, unique, 3)
@@ -67,25 +92,24 @@ def test_round_trip(client: StockClient, mechanism: str, secure_broker: SecureBr
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_wrong_credentials(
-    client: StockClient,
+    client: Client,
     mechanism: str,
     secure_broker: SecureBroker,
     unique: str,
     caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
 ):
     create_topic(secure_broker, unique, "alice")
-    monkeypatch.setattr(KafkaPython, "bootstrap_timeout_ms", 300)
+    config = {"bootstrap_timeout_ms": 300} if client.name == "kafka-python" else {}
     failures = secure_broker.count_events("logins", "failure")
     for _ in range(50):  # kafka-python may time out before it has tried to log in
         with pytest.raises(Exception) as failure:
-            client.produce(secure_broker.login(mechanism, "alice", is_valid=False), unique, 1)
+            client.produce(secure_broker.login(mechanism, "alice", is_valid=False), unique, 1, **config)
         if secure_broker.count_events("logins", "failure") > failures:
             break
     else:
         pytest.fail("the broker rejected no login")
-    sasl_error, tls_error = LOGIN_ERRORS[type(client)]
-    if isinstance(client, Aiokafka) and mechanism == "OAUTHBEARER":
+    sasl_error, tls_error = LOGIN_ERRORS[client.name]
+    if client.name == "aiokafka" and mechanism == "OAUTHBEARER":
         sasl_error = "KafkaConnectionError"  # it takes the error report for a success, and is then disconnected
     assert (tls_error if mechanism == MUTUAL_TLS else sasl_error) in repr(failure.value) + caplog.text
     assert secure_broker.run_as_admin("get-offsets", "--topic", unique) == f"{unique}:0:0\n"
@@ -93,16 +117,16 @@ def test_wrong_credentials(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mechanism", PASSWORD_MECHANISMS[:2])
-def test_special_characters(client: StockClient, mechanism: str, secure_broker: SecureBroker, unique: str):
+def test_special_characters(client: Client, mechanism: str, secure_broker: SecureBroker, unique: str):
     for index, user in enumerate(SPECIAL_USERS):
-        if isinstance(client, KafkaPython) and mechanism != "PLAIN" and not user.isalpha():
+        if client.name == "kafka-python" and mechanism != "PLAIN" and not user.isalpha():
             continue  # it does not escape "," and "=" in a SCRAM user name
         create_topic(secure_broker, f"{unique}-{index}", user)
         client.produce(secure_broker.login(mechanism, user), f"{unique}-{index}", 1)
 
 
 @pytest.mark.slow
-def test_reauthentication_under_traffic(client: StockClient, secure_broker: SecureBroker, unique: str):
+def test_reauthentication_under_traffic(client: Client, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
     login = secure_broker.login("SCRAM-SHA-256", "alice", listener="REAUTH")
     count, successes = 30, secure_broker.count_events("reauthentications", "success")
@@ -111,5 +135,5 @@ def test_reauthentication_under_traffic(client: StockClient, secure_broker: Secu
         client.produce(login, unique, count, interval_s=2 * SESSION_LIFETIME_MS / 1000 / count)
         assert consumed.result() == [str(value) for value in range(count)]
     assert secure_broker.count_events("reauthentications", "failure") == 0
-    if not isinstance(client, Aiokafka):  # it cannot re-authenticate, and reconnects instead
+    if client.name != "aiokafka":  # it cannot re-authenticate, and reconnects instead
         assert secure_broker.count_events("reauthentications", "success") > successes

@@ -1,21 +1,17 @@
 """Log compaction: null keys, retained values, tombstones and fetching across offset gaps."""
 
-import asyncio
 import random
 import time
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from aiokafka import TopicPartition as AioTopicPartition
-from confluent_kafka import Consumer as ConfluentConsumer
-from confluent_kafka import TopicPartition as ConfluentTopicPartition
-from kafka import KafkaConsumer, TopicPartition
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.batches import Batch, Record
 from tests.support.broker import BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.clients.librdkafka import read_to_end
 from tests.support.disk import active_base_offset, wait_until_cleaned
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
 
@@ -101,7 +97,9 @@ def test_compaction_keeps_latest_value_per_key(
     if not is_reference:  # Kafka's lookup fails once compaction has emptied the first segment
         _check_timestamp_lookups(client, topic, expected)
     assert (client.start_offset(topic), client.end_offset(topic)) == (0, len(records) + 1)
-    assert _consume_with_confluent(broker.bootstrap, topic, 0) == [record.offset for record in expected]
+    assert [record.offset for record in read_to_end(broker.bootstrap, topic, offset=0)[0]] == [
+        record.offset for record in expected
+    ]
 
     broker.restart()
     with RawClient(address(broker)) as new_client:
@@ -222,39 +220,13 @@ def test_fetch_skips_compacted_offsets(broker: BrokerProcess, client: RawClient,
             assert (found.error_code, batches.parse(found.records)[0].base_offset) == (0, expected), offset
 
 
-async def test_clients_skip_compacted_offsets(broker: BrokerProcess, client: RawClient, make_name) -> None:
+def test_clients_skip_compacted_offsets(broker: BrokerProcess, client: RawClient, make_name) -> None:
     topic = make_name()
     stored = _create_log_with_gaps(broker, client, topic)
     offsets = [record.offset for batch in stored for record in batch.records()]
-    for start_offset in range(LOG_END_OFFSET):
-        expected = [offset for offset in offsets if offset >= start_offset]
-        assert _consume_with_confluent(broker.bootstrap, topic, start_offset, len(expected)) == expected
-    python_consumer = KafkaConsumer(bootstrap_servers=broker.bootstrap, consumer_timeout_ms=10000)
-    python_consumer.assign([TopicPartition(topic, 0)])
-    for start_offset in range(LOG_END_OFFSET):
-        expected = [offset for offset in offsets if offset >= start_offset]
-        python_consumer.seek(TopicPartition(topic, 0), start_offset)
-        assert [record.offset for _, record in zip(expected, python_consumer, strict=False)] == expected
-    python_consumer.close()
-    async with AIOKafkaConsumer(bootstrap_servers=broker.bootstrap) as aio:
-        aio.assign([AioTopicPartition(topic, 0)])
-        for start_offset in range(LOG_END_OFFSET):
-            expected = [offset for offset in offsets if offset >= start_offset]
-            aio.seek(AioTopicPartition(topic, 0), start_offset)
-            assert [(await asyncio.wait_for(aio.getone(), 10)).offset for _ in expected] == expected
-
-
-def _consume_with_confluent(bootstrap: str, topic: str, start_offset: int, count: int | None = None) -> list[int]:
-    """Read from an offset to the end, or that many records, and return their offsets."""
-    config = {"bootstrap.servers": bootstrap, "group.id": "reader", "enable.partition.eof": count is None}
-    consumer = ConfluentConsumer({**config, "enable.auto.commit": False})
-    consumer.assign([ConfluentTopicPartition(topic, 0, start_offset)])
-    found: list[int] = []
-    while count is None or len(found) < count:
-        message = consumer.poll(10)
-        assert message is not None, found
-        if message.error() is not None:
-            break
-        found.append(message.offset())
-    consumer.close()
-    return found
+    for name, library in PYTHON_CLIENTS.items():
+        with library.consumer(broker.bootstrap, fetch_max_wait_ms=20) as consumer:
+            for start_offset in range(LOG_END_OFFSET):
+                expected = [offset for offset in offsets if offset >= start_offset]
+                consumer.seek(topic, 0, start_offset)
+                assert [record.offset for record in consumer.read(len(expected))] == expected, name

@@ -12,6 +12,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from tests.support import batches
 from tests.support.broker import BrokerProcess
+from tests.support.clients.librdkafka import GroupMember
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import find_coordinator
 from tests.support.raw_client import RawClient, eventually
@@ -159,33 +160,24 @@ def test_commit_with_wrong_member_or_epoch_is_rejected(
 # --- rebalancing with a real client
 
 
-class BackgroundConsumer:
-    """A consumer thread that records its assignments, revocations and reads."""
+class TrackingMember(GroupMember):
+    """A consumer thread that also records its revocations, and assignments that conflict with other owners."""
 
     lock = threading.Lock()
     """Shared by all instances, which check each assignment against the others."""
 
     def __init__(
-        self, broker: BrokerProcess, group: str, topic: str, owners: dict[int, BackgroundConsumer], protocol: str
+        self, broker: BrokerProcess, group: str, topic: str, owners: dict[int, TrackingMember], protocol: str
     ) -> None:
-        self.read: list[tuple[int, int]] = []
-        self.owned: set[int] = set()
+        self.assigned: set[int] = set()
         self.conflicts: list[str] = []
         self.revoked: set[int] = set()
         self._owners = owners
-        self._ended = threading.Event()
-        self._consumer = Consumer(
-            {
-                "bootstrap.servers": broker.bootstrap,
-                "group.id": group,
-                "group.protocol": protocol,
-                "auto.offset.reset": "earliest",
-                **({"partition.assignment.strategy": "range"} if protocol == "classic" else {}),
-            }
-        )
-        self._consumer.subscribe([topic], on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_revoke)
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
+        config = {"partition_assignment_strategy": "range"} if protocol == "classic" else {}
+        super().__init__(broker.bootstrap, group, [topic], protocol, **config)
+
+    def _subscribe(self, topics: list[str]) -> None:
+        self._consumer.subscribe(topics, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_revoke)
 
     def _on_assign(self, _: Consumer, partitions: list[TopicPartition]) -> None:
         with self.lock:
@@ -193,32 +185,21 @@ class BackgroundConsumer:
                 if self._owners.get(tp.partition, self) is not self:
                     self.conflicts.append(f"{tp.partition} has an owner")
                 self._owners[tp.partition] = self
-                self.owned.add(tp.partition)
+                self.assigned.add(tp.partition)
 
     def _on_revoke(self, _: Consumer, partitions: list[TopicPartition]) -> None:
         with self.lock:
             for tp in partitions:
                 self._owners.pop(tp.partition, None)
-                self.owned.discard(tp.partition)
+                self.assigned.discard(tp.partition)
                 self.revoked.add(tp.partition)
-
-    def _run(self) -> None:
-        while not self._ended.is_set():
-            message = self._consumer.poll(0.1)
-            if message is not None and message.error() is None:
-                self.read.append((message.partition(), message.offset()))
-        self._consumer.close()
-
-    def stop(self) -> None:
-        self._ended.set()
-        self._thread.join()
 
 
 PARTITIONS = 6
 
 
-def is_fully_assigned(owners: dict[int, BackgroundConsumer], readers: list[BackgroundConsumer]) -> bool:
-    with BackgroundConsumer.lock:
+def is_fully_assigned(owners: dict[int, TrackingMember], readers: list[TrackingMember]) -> bool:
+    with TrackingMember.lock:
         return len(owners) == PARTITIONS and {owners[partition] for partition in owners} == set(readers)
 
 
@@ -227,31 +208,31 @@ def test_rebalance_revokes_only_moved_partitions(
 ) -> None:
     topic = make_name()
     client.create_topic(topic, PARTITIONS)
-    owners: dict[int, BackgroundConsumer] = {}
-    readers = [BackgroundConsumer(broker, group, topic, owners, "consumer") for _ in range(2)]
-    late: BackgroundConsumer | None = None
+    owners: dict[int, TrackingMember] = {}
+    readers = [TrackingMember(broker, group, topic, owners, "consumer") for _ in range(2)]
+    late: TrackingMember | None = None
     try:
         eventually(lambda: is_fully_assigned(owners, readers), what="partitions to be assigned to two consumers")
-        before = [set(reader.owned) for reader in readers]
+        before = [set(reader.assigned) for reader in readers]
         for reader in readers:
             reader.revoked.clear()
-        late = BackgroundConsumer(broker, group, topic, owners, "consumer")
+        late = TrackingMember(broker, group, topic, owners, "consumer")
         eventually(
-            lambda: is_fully_assigned(owners, [*readers, late]) and len(late.owned) == 2,
+            lambda: is_fully_assigned(owners, [*readers, late]) and len(late.assigned) == 2,
             what="partitions to be assigned to three consumers",
         )
         for reader, owned in zip(readers, before, strict=True):
-            assert reader.revoked == owned - reader.owned, "only reassigned partitions are revoked"
-            assert len(reader.owned) == 2
+            assert reader.revoked == owned - reader.assigned, "only reassigned partitions are revoked"
+            assert len(reader.assigned) == 2
         late.stop()
         eventually(
             lambda: is_fully_assigned(owners, readers), what="partitions to return to the two remaining consumers"
         )
         for partition in range(PARTITIONS):
             client.append(topic, batches.from_values("v"), partition)
-        expected = [(partition, 0) for partition in range(PARTITIONS)]
+        expected = [(topic, partition, 0) for partition in range(PARTITIONS)]
         eventually(
-            lambda: sorted(readers[0].read + readers[1].read) == expected,
+            lambda: sorted(readers[0].consumed + readers[1].consumed) == expected,
             what="each record to be consumed exactly once",
         )
     finally:
@@ -265,11 +246,11 @@ def test_members_of_both_protocols_share_group(
 ) -> None:
     topic = make_name()
     client.create_topic(topic, PARTITIONS)
-    owners: dict[int, BackgroundConsumer] = {}
-    readers = [BackgroundConsumer(broker, group, topic, owners, "classic")]
+    owners: dict[int, TrackingMember] = {}
+    readers = [TrackingMember(broker, group, topic, owners, "classic")]
     try:
         eventually(lambda: is_fully_assigned(owners, readers), what="the classic consumer's assignment")
-        readers.append(BackgroundConsumer(broker, group, topic, owners, "consumer"))
+        readers.append(TrackingMember(broker, group, topic, owners, "consumer"))
         eventually(lambda: is_fully_assigned(owners, readers), what="both consumers to have partitions")
         [row] = [row for row in client.request("list_groups", 5).groups if row.group_id == group]
         assert row.group_type == "consumer"

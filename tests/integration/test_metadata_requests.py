@@ -1,18 +1,17 @@
 """Metadata requests, topic auto-creation, advertised addresses and topic IDs."""
 
-import asyncio
 import os
 import threading
 from collections.abc import Callable
 
 import pytest
-from aiokafka import AIOKafkaProducer
 from confluent_kafka import Consumer, Producer
-from kafka import KafkaProducer
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.broker import BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.clients.base import ProducerRecord
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 
@@ -75,44 +74,21 @@ def test_auto_creation_disabled(broker_factory) -> None:
         assert client.topic_names() == set()
 
 
-def _send_with_kafka_python(bootstrap: str, topics: list[str]) -> None:
-    producer = KafkaProducer(bootstrap_servers=bootstrap)
-    waiting = [producer.send(topic, b"%d" % number) for topic in topics for number in range(10)]
-    for future in waiting:
-        future.get(15)
-    producer.close()
-
-
-def _send_with_confluent(bootstrap: str, topics: list[str]) -> None:
-    producer = Producer({"bootstrap.servers": bootstrap})
-    errors: list[object] = []
-    for topic in topics:
-        for number in range(10):
-            producer.produce(topic, b"%d" % number, on_delivery=lambda error, _: errors.append(error))
-    assert producer.flush(15) == 0
-    assert errors == [None] * len(topics) * 10
-
-
-def _send_with_aiokafka(bootstrap: str, topics: list[str]) -> None:
-    async def run() -> None:
-        async with AIOKafkaProducer(bootstrap_servers=bootstrap) as producer:
-            sends = [producer.send_and_wait(topic, b"%d" % number) for topic in topics for number in range(10)]
-            await asyncio.wait_for(asyncio.gather(*sends), 15)
-
-    asyncio.run(run())
-
-
 def test_concurrent_auto_creation(broker: BrokerProcess, client: RawClient, make_name) -> None:
     shared = make_name("shared")
     private_topics = [make_name("own") for _ in range(20)]
-    senders = [_send_with_kafka_python, _send_with_confluent, _send_with_aiokafka]
+    libraries = list(PYTHON_CLIENTS.values())
     failures: list[BaseException] = []
     barrier = threading.Barrier(20)
 
     def work(index: int) -> None:
         barrier.wait()
         try:
-            senders[index % 3](broker.bootstrap, [shared, private_topics[index]])
+            with libraries[index % 3].producer(broker.bootstrap) as producer:
+                topics = (shared, private_topics[index])
+                producer.send_records(
+                    [ProducerRecord(topic, b"%d" % number) for topic in topics for number in range(10)]
+                )
         except BaseException as failure:
             failures.append(failure)
 

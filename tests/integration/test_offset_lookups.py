@@ -1,16 +1,12 @@
 """ListOffsets and OffsetForLeaderEpoch."""
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from aiokafka import TopicPartition as AioTopicPartition
-from confluent_kafka import Consumer as ConfluentConsumer
-from confluent_kafka import TopicPartition as ConfluentTopicPartition
-from kafka import KafkaConsumer, TopicPartition
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
 from tests.support.raw_client import RawClient
 from tests.support.transactional_producer import RawProducer, wait_for_markers
 
@@ -37,26 +33,17 @@ OUT_OF_ORDER_LOOKUPS = {1: 0, 8500: 5, 9500: 5, 9501: None}
 WITHIN_BATCH_LOOKUPS = {15000: 7, 30001: None}
 
 
-async def _check_clients(bootstrap: str, topic: str) -> None:
-    for timestamp, offset in {4000: 1, 9500: 5, 15000: 7, 30001: None}.items():
-        python_consumer = KafkaConsumer(bootstrap_servers=bootstrap)
-        found = python_consumer.offsets_for_times({TopicPartition(topic, 0): timestamp})[TopicPartition(topic, 0)]
-        assert (found and (found.offset, found.timestamp)) == (
-            None if offset is None else (offset, TIMESTAMP_BY_OFFSET[offset])
-        )
-        python_consumer.close()
-        confluent = ConfluentConsumer({"bootstrap.servers": bootstrap, "group.id": "times"})
-        [row] = confluent.offsets_for_times([ConfluentTopicPartition(topic, 0, timestamp)], timeout=10)
-        assert row.offset == (-1 if offset is None else offset)
-        confluent.close()
-        async with AIOKafkaConsumer(bootstrap_servers=bootstrap) as consumer:
-            partition = AioTopicPartition(topic, 0)
-            row = (await consumer.offsets_for_times({partition: timestamp}))[partition]
-            assert (row and row.offset) == offset
+def _check_clients(bootstrap: str, topic: str) -> None:
+    for name, library in PYTHON_CLIENTS.items():
+        with library.consumer(bootstrap) as consumer:
+            for timestamp, offset in {4000: 1, 9500: 5, 15000: 7, 30001: None}.items():
+                assert consumer.offset_for_time(topic, 0, timestamp) == offset, name
+                if offset is not None and name != "librdkafka":  # which does not report the timestamp
+                    assert consumer.find_time(topic, 0, timestamp).timestamp == TIMESTAMP_BY_OFFSET[offset]
 
 
 @pytest.mark.parametrize("configs", [{}, {"segment_ms": "1500"}], ids=["one segment", "many segments"])
-async def test_offsets_by_timestamp(broker: BrokerProcess, client: RawClient, make_name, configs: dict) -> None:
+def test_offsets_by_timestamp(broker: BrokerProcess, client: RawClient, make_name, configs: dict) -> None:
     topic = make_name()
     client.create_topic(topic, **configs, retention_ms="-1")
     for timestamp in (2000, 4000, 6000, 8000):
@@ -75,7 +62,7 @@ async def test_offsets_by_timestamp(broker: BrokerProcess, client: RawClient, ma
         _check_timestamp_lookups(
             new_client, topic, {1: 0, 3000: 1, 4000: 1, 9000: 5, **{9500: 5, 9501: 6}, **WITHIN_BATCH_LOOKUPS}
         )
-    await _check_clients(broker.bootstrap, topic)
+    _check_clients(broker.bootstrap, topic)
 
 
 def test_duplicate_partition_is_rejected(client: RawClient, make_name) -> None:

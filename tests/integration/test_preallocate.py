@@ -4,12 +4,13 @@ import itertools
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.clients import librdkafka
+from tests.support.clients.base import ProducerRecord
 from tests.support.disk import newest_file, partition_dir, start
 from tests.support.raw_client import RawClient
 
@@ -19,33 +20,13 @@ TOPIC = "preallocated"
 
 def produce(broker: BrokerProcess, numbers: range) -> None:
     """Produce one 10 KB record per number and wait for all acknowledgements."""
-    failures = []
-    producer = Producer({"bootstrap.servers": broker.bootstrap, "enable.idempotence": True})
-    for number in numbers:
-        producer.produce(
-            TOPIC,
-            value=b"%d." % number + bytes(10_000),
-            partition=0,
-            on_delivery=lambda error, _: failures.append(error) if error else None,
-        )
-        producer.poll(0)
-    assert producer.flush(30) == 0
-    assert not failures
+    with librdkafka.CLIENT.producer(broker.bootstrap, enable_idempotence=True) as producer:
+        producer.send_records([ProducerRecord(TOPIC, b"%d." % number + bytes(10_000), 0) for number in numbers])
 
 
 def consume(broker: BrokerProcess, count: int) -> list[int]:
     """Read the topic from its start."""
-    consumer = Consumer({"bootstrap.servers": broker.bootstrap, "group.id": "g", "enable.auto.commit": False})
-    consumer.assign([TopicPartition(TOPIC, 0, 0)])
-    found: list[int] = []
-    while len(found) < count:
-        messages = consumer.consume(count - len(found), timeout=20)
-        assert messages, f"only {len(found)} of {count} records were received"
-        for message in messages:
-            assert message.error() is None
-            found.append(int((message.value() or b"").partition(b".")[0]))
-    consumer.close()
-    return found
+    return [int(record.value.partition(b".")[0]) for record in librdkafka.CLIENT.read(broker.bootstrap, TOPIC, count)]
 
 
 def stat_active_segment(broker: BrokerProcess) -> tuple[int, Path]:

@@ -6,14 +6,12 @@ import time
 from collections.abc import Iterable
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from confluent_kafka import Consumer as ConfluentConsumer
-from kafka import KafkaConsumer
 
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.raw_client import RawClient, produce_values
 
 NOW = int(time.time() * 1000)
 THREE_RECORDS = [Record(b"one", timestamp=NOW), Record(b"two", timestamp=NOW + 1), Record(b"three", timestamp=NOW + 2)]
@@ -129,7 +127,7 @@ SNAPPY_SECTIONS = {
 
 
 @pytest.mark.parametrize("compression", ["producer", "gzip", "snappy"])
-async def test_raw_and_xerial_snappy_are_accepted(
+def test_raw_and_xerial_snappy_are_accepted(
     broker: BrokerProcess, client: RawClient, make_name, compression: str
 ) -> None:
     topic = make_name()
@@ -145,39 +143,8 @@ async def test_raw_and_xerial_snappy_are_accepted(
             assert stored.section == batch[batches.HEADER_SIZE :]
         assert [record.value for record in stored.records()] == [record.value for record in SNAPPY_RECORDS]
     values = [record.value for record in SNAPPY_RECORDS] * len(sent)
-    assert _read_by_kafka_python(broker.bootstrap, topic, len(values)) == values
-    assert _read_by_confluent(broker.bootstrap, topic, len(values)) == values
-    assert await _read_by_aiokafka(broker.bootstrap, topic, len(values)) == values
-
-
-def _read_by_kafka_python(bootstrap: str, topic: str, count: int) -> list[bytes]:
-    consumer = KafkaConsumer(
-        topic, bootstrap_servers=bootstrap, auto_offset_reset="earliest", consumer_timeout_ms=15000
-    )
-    found = [message.value for message in itertools.islice(consumer, count)]
-    consumer.close()
-    return found
-
-
-def _read_by_confluent(bootstrap: str, topic: str, count: int) -> list[bytes]:
-    consumer = ConfluentConsumer({"bootstrap.servers": bootstrap, "group.id": topic, "auto.offset.reset": "earliest"})
-    consumer.subscribe([topic])
-    found: list[bytes] = []
-
-    def poll_until_complete() -> bool:
-        for message in consumer.consume(1000, timeout=0.2):
-            assert message.error() is None, message.error()
-            found.append(message.value())
-        return len(found) >= count
-
-    eventually(poll_until_complete, what="all records")
-    consumer.close()
-    return found
-
-
-async def _read_by_aiokafka(bootstrap: str, topic: str, count: int) -> list[bytes]:
-    async with AIOKafkaConsumer(topic, bootstrap_servers=bootstrap, auto_offset_reset="earliest") as consumer:
-        return [(await consumer.getone()).value for _ in range(count)]
+    for name, library in PYTHON_CLIENTS.items():
+        assert [record.value for record in library.read(broker.bootstrap, topic, len(values))] == values, name
 
 
 def test_legacy_produce_versions_close_connection(client: RawClient, connect, make_name) -> None:

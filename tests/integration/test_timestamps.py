@@ -1,19 +1,14 @@
 """Timestamp validation, CreateTime and LogAppendTime."""
 
-import asyncio
 import time
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from aiokafka import TopicPartition as AioTopicPartition
-from confluent_kafka import Consumer as ConfluentConsumer
-from confluent_kafka import TopicPartition as ConfluentTopicPartition
-from kafka import KafkaConsumer, TopicPartition
 
 from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
 from tests.support.raw_client import RawClient, eventually, produce_values
 
 HOUR_MS = 3_600_000
@@ -74,7 +69,7 @@ def _sample_batch(codec: int) -> bytes:
 
 
 @pytest.mark.parametrize("codec", [batches.NONE, batches.GZIP], ids=["uncompressed", "gzip"])
-async def test_log_append_time_is_returned_stored_and_indexed(
+def test_log_append_time_is_returned_stored_and_indexed(
     broker: BrokerProcess, client: RawClient, make_name, codec: int
 ) -> None:
     topic = make_name()
@@ -91,11 +86,11 @@ async def test_log_append_time_is_returned_stored_and_indexed(
         found = client.list_offset(topic, timestamp)
         assert (found.error_code, found.offset, found.timestamp) == (0, 0, appended), timestamp
     assert client.list_offset(topic, appended + 1).offset == -1
-    assert await _consume_timestamps(broker.bootstrap, topic) == [(appended, TYPE_LOG_APPEND_TIME)] * 9
+    assert _consume_timestamps(broker.bootstrap, topic) == [(appended, TYPE_LOG_APPEND_TIME)] * 9
 
 
 @pytest.mark.parametrize("codec", [batches.NONE, batches.GZIP], ids=["uncompressed", "gzip"])
-async def test_create_time_is_preserved(broker: BrokerProcess, client: RawClient, make_name, codec: int) -> None:
+def test_create_time_is_preserved(broker: BrokerProcess, client: RawClient, make_name, codec: int) -> None:
     topic = make_name()
     client.create_topic(topic, message_timestamp_type="CreateTime", retention_ms="-1")
     result = client.produce(topic, _sample_batch(codec))
@@ -104,28 +99,10 @@ async def test_create_time_is_preserved(broker: BrokerProcess, client: RawClient
     assert (stored.attributes, stored.max_timestamp, stored.has_valid_crc) == (codec, 7, True)
     found = client.list_offset(topic, 6)
     assert (found.offset, found.timestamp) == (1, 6)
-    assert await _consume_timestamps(broker.bootstrap, topic) == [(5, 0), (6, 0), (7, 0)] * 3
+    assert _consume_timestamps(broker.bootstrap, topic) == [(5, 0), (6, 0), (7, 0)] * 3
 
 
-async def _consume_timestamps(bootstrap: str, topic: str) -> list[tuple[int, int]]:
+def _consume_timestamps(bootstrap: str, topic: str) -> list[tuple[int, int]]:
     """Read three records by each client; return their timestamps and types (0 CreateTime, 1 LogAppendTime)."""
-    python_consumer = KafkaConsumer(bootstrap_servers=bootstrap, consumer_timeout_ms=10000)
-    python_consumer.assign([TopicPartition(topic, 0)])
-    python_consumer.seek_to_beginning()
-    found = [(record.timestamp, record.timestamp_type) for _, record in zip(range(3), python_consumer, strict=False)]
-    python_consumer.close()
-
-    confluent = ConfluentConsumer({"bootstrap.servers": bootstrap, "group.id": "times"})
-    confluent.assign([ConfluentTopicPartition(topic, 0, 0)])
-    for message in confluent.consume(3, timeout=10):
-        kind, timestamp = message.timestamp()
-        found.append((timestamp, kind - 1))  # librdkafka numbers the types from 1; 0 means "not available"
-    confluent.close()
-
-    async with AIOKafkaConsumer(bootstrap_servers=bootstrap) as aio:
-        aio.assign([AioTopicPartition(topic, 0)])
-        await aio.seek_to_beginning()
-        for _ in range(3):
-            record = await asyncio.wait_for(aio.getone(), 10)
-            found.append((record.timestamp, record.timestamp_type))
-    return found
+    records = [record for library in PYTHON_CLIENTS.values() for record in library.read(bootstrap, topic, 3)]
+    return [(record.timestamp_ms, record.timestamp_type) for record in records]

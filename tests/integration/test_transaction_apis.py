@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import pytest
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Producer
 
 from tests.integration.conftest import address
 from tests.support.broker import BrokerProcess
+from tests.support.clients.librdkafka import read_to_end
 from tests.support.raw_client import RawClient, eventually
 from tests.support.transactional_producer import (
     RawProducer,
@@ -48,30 +49,8 @@ def describe_transactions(client: RawClient, *names: str) -> list[Struct]:
     return eventually(attempt, what="transactions to leave the Prepare states")
 
 
-def consume(broker: BrokerProcess, topic: str, isolation: str, count: int) -> list[bytes]:
-    """Read partition 0 to its end with confluent-kafka."""
-    consumer = Consumer(
-        {
-            "bootstrap.servers": broker.bootstrap,
-            "group.id": f"{topic}-{isolation}",
-            "isolation.level": isolation,
-            "auto.offset.reset": "earliest",
-            "enable.partition.eof": True,
-        }
-    )
-    consumer.subscribe([topic])
-    values: list[bytes] = []
-
-    def read() -> bool:
-        message = consumer.poll(0.2)
-        if message is not None and message.error() is None:
-            values.append(message.value())
-            return False
-        return message is not None and len(values) >= count
-
-    eventually(read, interval_s=0, what=f"{count} records")
-    consumer.close()
-    return values
+def consume(broker: BrokerProcess, topic: str, isolation: str) -> list[bytes]:
+    return [record.value for record in read_to_end(broker.bootstrap, topic, isolation_level=isolation)[0]]
 
 
 def test_read_committed_consumer_sees_only_committed_records(
@@ -89,8 +68,8 @@ def test_read_committed_consumer_sees_only_committed_records(
         # Aborted records must have been sent, or there is nothing to filter.
         wait_for_markers(client, topic)
     sent = {name: [f"{name}-{number}".encode() for number in range(100)] for name in ("first", "aborted", "second")}
-    assert consume(broker, topic, "read_committed", 200) == sent["first"] + sent["second"]
-    uncommitted = consume(broker, topic, "read_uncommitted", 200)
+    assert consume(broker, topic, "read_committed") == sent["first"] + sent["second"]
+    uncommitted = consume(broker, topic, "read_uncommitted")
     assert set(uncommitted) - set(sent["aborted"]) == {*sent["first"], *sent["second"]}
     assert client.end_offset(topic) == len(uncommitted) + len(fetch_markers(client, topic))
     found = client.fetch(topic, 0, isolation=1)

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
-from aiokafka import AIOKafkaConsumer
-from confluent_kafka import Consumer
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.broker import BrokerProcess
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.consumers import ConsumerSpec, RecordingConsumer, StockConsumer
 from tests.support.raw_client import RawClient, eventually
 from tests.support.segment_files import stored_batches
 from tests.support.transactional_producer import RawProducer, stable_offset, wait_for_markers
@@ -29,72 +28,16 @@ ConsumedRecords = list[tuple[int, str]]
 """Offset and value of each record, in the order received."""
 
 
-class ConfluentReader:
-    """Reads committed records with librdkafka until stopped."""
-
-    def __init__(self, bootstrap: str, topic: str, group: str) -> None:
-        self.read: ConsumedRecords = []
-        self._config = {
-            "bootstrap.servers": bootstrap,
-            "group.id": f"{group}-confluent",
-            "isolation.level": "read_committed",
-            "auto.offset.reset": "earliest",
-        }
-        self._topic = topic
-
-    def run(self, stop: threading.Event) -> None:
-        consumer = Consumer(self._config)
-        consumer.subscribe([self._topic])
-        while not stop.is_set():
-            message = consumer.poll(0.1)
-            if message is not None and message.error() is None:
-                self.read.append((message.offset(), message.value().decode()))
-        consumer.close()
-
-
-class AioReader:
-    """Reads committed records with aiokafka until stopped."""
-
-    def __init__(self, bootstrap: str, topic: str, group: str) -> None:
-        self.read: ConsumedRecords = []
-        self._bootstrap, self._topic, self._group = bootstrap, topic, f"{group}-aio"
-
-    def run(self, stop: threading.Event) -> None:
-        asyncio.run(self._run(stop))
-
-    async def _run(self, stop: threading.Event) -> None:
-        consumer = AIOKafkaConsumer(
-            self._topic,
-            bootstrap_servers=self._bootstrap,
-            group_id=self._group,
-            isolation_level="read_committed",
-            auto_offset_reset="earliest",
-        )
-        await consumer.start()
-        try:
-            while not stop.is_set():
-                for records in (await consumer.getmany(timeout_ms=100)).values():
-                    self.read += [(record.offset, record.value.decode()) for record in records]
-        finally:
-            await consumer.stop()
-
-
-Reader = ConfluentReader | AioReader
-
-
 @contextmanager
-def reading(*readers: Reader) -> Iterator[None]:
-    """Run the readers in background threads during the block."""
-    stop = threading.Event()
-    threads = [threading.Thread(target=reader.run, args=(stop,)) for reader in readers]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        for thread in threads:
-            thread.join()
+def reading(bootstrap: str, topic: str, group: str) -> Iterator[list[RecordingConsumer]]:
+    """Read committed records with librdkafka and aiokafka during the block."""
+    with ExitStack() as stack:
+        readers = []
+        for name in ("librdkafka", "aiokafka"):
+            spec = ConsumerSpec(topic, 1, group=f"{group}-{name}", read_committed=True)
+            readers.append(StockConsumer(PYTHON_CLIENTS[name], bootstrap, spec))
+            stack.callback(readers[-1].stop)
+        yield readers
 
 
 def run_transactions(
@@ -121,17 +64,13 @@ def test_consumers_receive_exactly_the_committed_records(
     client.create_topic(topic)
     expected: ConsumedRecords = []
 
-    def readers(group: str) -> list[Reader]:
-        return [kind(broker.bootstrap, topic, group) for kind in (ConfluentReader, AioReader)]
-
-    def wait_for(readers: list[Reader]) -> None:
+    def wait_for(readers: list[RecordingConsumer]) -> None:
         eventually(
-            lambda: all(len(entry.read) >= len(expected) for entry in readers),
+            lambda: all(len(entry.received) >= len(expected) for entry in readers),
             what="all committed records to be consumed",
         )
 
-    live, late_readers = readers(f"{topic}-live"), readers(f"{topic}-later")
-    with reading(*live):
+    with reading(broker.bootstrap, topic, f"{topic}-live") as live:
         threads = [
             threading.Thread(
                 target=run_transactions, args=(broker, topic, make_name("txn"), random.Random(rng.random()), expected)
@@ -147,10 +86,11 @@ def test_consumers_receive_exactly_the_committed_records(
             time.sleep(PAUSE_S / 4)
         wait_for_markers(client, topic)
         wait_for(live)
-    with reading(*late_readers):
+    with reading(broker.bootstrap, topic, f"{topic}-later") as late_readers:
         wait_for(late_readers)
     expected.sort()
-    assert [entry.read for entry in (*live, *late_readers)] == [expected] * 4
+    for reader in (*live, *late_readers):
+        assert [(record.offset, record.value) for record in reader.received] == expected
 
 
 @pytest.mark.parametrize("version", range(4, 18))

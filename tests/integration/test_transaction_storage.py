@@ -8,13 +8,13 @@ import struct
 import time
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
 
 from tests.integration.conftest import address
 from tests.support import batches
 from tests.support.admin import set_configs
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess
+from tests.support.clients.librdkafka import read_to_end
 from tests.support.disk import partition_dir, replace_log, start, wait_until_cleaned
 from tests.support.raw_client import RawClient, eventually
 from tests.support.transactions import TransactionalLog, read_committed
@@ -59,16 +59,9 @@ def _start_with_log(broker: BrokerProcess, topic: str, log: TransactionalLog, **
 
 
 def _consume(bootstrap: str, topic: str, isolation: str, end: int) -> list[tuple[int, bytes, bytes | None]]:
-    config = {"bootstrap.servers": bootstrap, "group.id": "reader", "isolation.level": isolation}
-    consumer = Consumer({**config, "enable.partition.eof": True, "enable.auto.commit": False})
-    consumer.assign([TopicPartition(topic, 0, 0)])
-    found = []
-    while (message := consumer.poll(10)) is not None and message.error() is None:
-        found.append((message.offset(), message.key(), message.value()))
-    assert message is not None, "no end of partition"
-    assert message.offset() == end
-    consumer.close()
-    return found
+    records, end_offset = read_to_end(bootstrap, topic, offset=0, isolation_level=isolation)
+    assert end_offset == end
+    return [(record.offset, record.key, record.value) for record in records]
 
 
 def _as_tuples(records: list[Record]) -> list[tuple[int, bytes | None, bytes | None]]:

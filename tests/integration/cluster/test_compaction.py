@@ -6,9 +6,10 @@ import random
 import time
 
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka import Producer
 
 from tests.support import batches, offsets
+from tests.support.clients.librdkafka import read_to_end
 from tests.support.clocks import now_ms
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.raw_client import RawClient, eventually
@@ -34,16 +35,7 @@ def cluster(shared_cluster: Cluster) -> Cluster:
 
 
 def read_committed(cluster: Cluster, topic: str) -> list[tuple[bytes, bytes | None]]:
-    config = {"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "enable.auto.commit": False}
-    consumer, records = Consumer({**config, "enable.partition.eof": True, "fetch.wait.max.ms": 50}), []
-    try:
-        consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
-        while (message := consumer.poll(TIMEOUT_S)).error() is None:
-            records.append((message.key(), message.value()))
-        assert message.error().code() == KafkaError._PARTITION_EOF, message.error()
-        return records
-    finally:
-        consumer.close()
+    return [(record.key, record.value) for record in read_to_end(cluster.bootstrap, topic)[0]]
 
 
 def describe_catalog(cluster: Cluster, topic_id: bytes) -> tuple[int, int]:

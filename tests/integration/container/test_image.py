@@ -12,12 +12,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import confluent_kafka
 import pytest
-from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 
 from odradek.broker.tools.cli.commands import COMMANDS
 from tests.support import container_image
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.clients.base import StockClient
 from tests.support.container_image import Container
 from tests.support.entry_point import to_env_vars
 from tests.support.ports import free_port
@@ -167,8 +167,8 @@ def test_standard_clients_work_and_data_survives_container(
 
     environment = {name: config.variables[name] for name in ("KAFKA_ODRADEK_HTTP_LISTENER",)}
     assert container.run("/etc/kafka/docker/healthcheck", environment=environment) == "ready\n"
-    use_kafka_python(config.bootstrap)
-    use_confluent_kafka(config.bootstrap)
+    use_client(PYTHON_CLIENTS["kafka-python"], config.bootstrap, "python")
+    use_client(PYTHON_CLIENTS["librdkafka"], config.bootstrap, "confluent", group_id="g")
     listed = subprocess.run(["kcat", "-b", config.bootstrap, "-L"], capture_output=True, text=True, check=True)
     assert 'topic "python"' in listed.stdout
     with RawClient(("127.0.0.1", config.controller_port)) as client:
@@ -186,34 +186,11 @@ def test_standard_clients_work_and_data_survives_container(
         assert (client.end_offset("python"), client.end_offset("confluent")) == (20, 20)
 
 
-def use_kafka_python(bootstrap: str) -> None:
-    producer = KafkaProducer(bootstrap_servers=bootstrap)
-    for number in range(20):
-        producer.send("python", b"%d" % number)
-    producer.flush(10)
-    producer.close()
-    consumer = KafkaConsumer(bootstrap_servers=bootstrap, auto_offset_reset="earliest")
-    consumer.assign([TopicPartition("python", 0)])
-    read: list[bytes] = []
-    eventually(
-        lambda: read.extend(item.value for rows in consumer.poll(500).values() for item in rows) or len(read) == 20
-    )
-    consumer.close()
-    assert read == [b"%d" % number for number in range(20)]
-
-
-def use_confluent_kafka(bootstrap: str) -> None:
-    producer = confluent_kafka.Producer({"bootstrap.servers": bootstrap})
-    for number in range(20):
-        producer.produce("confluent", b"%d" % number)
-    assert producer.flush(10) == 0
-    consumer = confluent_kafka.Consumer(
-        {"bootstrap.servers": bootstrap, "group.id": "g", "auto.offset.reset": "earliest"}
-    )
-    consumer.subscribe(["confluent"])
-    read = [message.value() for message in consumer.consume(20, timeout=30)]
-    consumer.close()
-    assert read == [b"%d" % number for number in range(20)]
+def use_client(library: StockClient, bootstrap: str, topic: str, **config: str) -> None:
+    values = [b"%d" % number for number in range(20)]
+    with library.producer(bootstrap) as producer:
+        producer.send_values(topic, values)
+    assert [record.value for record in library.read(bootstrap, topic, 20, **config)] == values
 
 
 def test_kafka_scripts_are_installed_and_work(make_container: ContainerFactory, config: ContainerConfig) -> None:

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 from crc32c import crc32c
 
 from odradek.broker.remote.store import ObjectStore
@@ -25,6 +24,7 @@ from odradek.storage.remote.read_index import decode_read_index, encode_read_ind
 from tests.support import batches, cli, log_dirs
 from tests.support.admin import delete_records, describe_configs
 from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.clients.librdkafka import read_to_end
 from tests.support.corruption import flip_bits
 from tests.support.lost_broker import (
     Original,
@@ -79,17 +79,7 @@ def running(broker: BrokerProcess) -> Iterator[RawClient]:
 
 def consume(broker: BrokerProcess, topic: str, partition: int = 0) -> list[str]:
     """Return the labels of the records that a stock read_committed consumer receives."""
-    config = {"bootstrap.servers": broker.bootstrap, "group.id": "unused", "enable.auto.commit": False}
-    consumer = Consumer(config | {"enable.partition.eof": True, "fetch.wait.max.ms": 20})
-    try:
-        consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
-        labels = []
-        while (message := consumer.poll(30)).error() is None:
-            labels.append(message.value().decode().partition(":")[0])
-        assert message.error().code() == KafkaError._PARTITION_EOF
-        return labels
-    finally:
-        consumer.close()
+    return [record.value.decode().partition(":")[0] for record in read_to_end(broker.bootstrap, topic, partition)[0]]
 
 
 def fetch_offsets(client: RawClient, topic: str, offset: int = 0) -> list[int]:

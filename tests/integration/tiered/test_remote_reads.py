@@ -14,7 +14,8 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.support import admin, batches, cli, java, offsets
 from tests.support.broker import BrokerFactory, BrokerProcess
 from tests.support.client_host import ClientHost
-from tests.support.consumers import PYTHON_CONSUMERS, ConsumerFactory, ConsumerSpec, JavaConsumer
+from tests.support.clients import PYTHON_CLIENTS
+from tests.support.consumers import ConsumerFactory, ConsumerSpec, consumer_factories
 from tests.support.metrics_scraper import scrape
 from tests.support.ports import free_port
 from tests.support.prerequisites import skip_or_fail
@@ -37,15 +38,15 @@ EXPECTED_ERRORS = ("remote segment is missing or corrupt",)
 START_MS = 1_700_000_000_000
 
 
-@pytest.fixture(scope="module", params=[*PYTHON_CONSUMERS, pytest.param("java", marks=pytest.mark.jvm)])
+@pytest.fixture(scope="module", params=[*PYTHON_CLIENTS, pytest.param("java", marks=pytest.mark.jvm)])
 def start_consumer(request: pytest.FixtureRequest) -> Iterator[ConsumerFactory]:
     if request.param != "java":
-        yield PYTHON_CONSUMERS[request.param]
+        yield consumer_factories(None, None)[request.param]
         return
     if reason := java.unavailable_reason():
         skip_or_fail(reason)
     host = ClientHost()
-    yield lambda bootstrap, spec: JavaConsumer(bootstrap, spec, host)
+    yield consumer_factories(host, None)["java"]
     host.close()
 
 

@@ -10,9 +10,9 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka import ConsumerRebalanceListener as AioListener
 from aiokafka.errors import KafkaError as AioError
 from kafka import KafkaConsumer, KafkaProducer
-from kafka.consumer.subscription_state import ConsumerRebalanceListener
 from kafka.errors import KafkaError
 
+from tests.support.clients.kafka_python import subscribe
 from tests.support.history.actors.base import Actor, ActorOptions, ConsumerActor
 from tests.support.history.clients.base import (
     HEARTBEAT_INTERVAL_MS,
@@ -58,19 +58,6 @@ class PythonProducer(Actor):
         self._producer.close()
 
 
-class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
-    """Ends the read sessions of newly assigned partitions."""
-
-    def __init__(self, reader: ConsumerActor) -> None:
-        self._reader = reader
-
-    def on_partitions_revoked(self, revoked: Any) -> None:
-        """Do nothing, since no records are buffered between polls."""
-
-    def on_partitions_assigned(self, assigned: Any) -> None:
-        self._reader.end_sessions([(item.topic, item.partition) for item in assigned])
-
-
 class PythonConsumer(ConsumerActor):
     """A kafka-python consumer in a classic group."""
 
@@ -87,10 +74,7 @@ class PythonConsumer(ConsumerActor):
             heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
             **FAST_RECONNECT,
         )
-        self._consumer.subscribe(sorted(options.topics), listener=_RebalanceListener(self))
-        # Work around a client race: a leader that joins before it has metadata never assigns partitions.
-        for topic in options.topics:
-            self._consumer.partitions_for_topic(topic)
+        subscribe(self._consumer, sorted(options.topics), self.end_sessions)
 
     def step(self) -> None:
         try:

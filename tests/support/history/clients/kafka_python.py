@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
-from kafka.consumer.subscription_state import ConsumerRebalanceListener
 from kafka.errors import KafkaError, KafkaTimeoutError
 from kafka.structs import OffsetAndMetadata
 
+from tests.support.clients.kafka_python import subscribe
 from tests.support.history.clients.base import (
     HEARTBEAT_INTERVAL_MS,
     POLL_TIMEOUT_S,
@@ -25,19 +25,6 @@ from tests.support.history.clients.base import (
 )
 
 CALL_TIMEOUT_S = 10.0
-
-
-class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
-    """Reports newly assigned partitions to the client."""
-
-    def __init__(self, client: KafkaPythonClient) -> None:
-        self._client = client
-
-    def on_partitions_revoked(self, revoked: list[TopicPartition]) -> None:
-        """Do nothing, since no records are buffered between polls."""
-
-    def on_partitions_assigned(self, assigned: list[TopicPartition]) -> None:
-        self._client.on_position_reset([(item.topic, item.partition) for item in assigned])
 
 
 class KafkaPythonClient(TransformClient):
@@ -65,9 +52,7 @@ class KafkaPythonClient(TransformClient):
             session_timeout_ms=SESSION_TIMEOUT_MS,
             heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
         )
-        self._consumer.subscribe([options.source], listener=_RebalanceListener(self))
-        # Work around a client race: a leader that joins before it has metadata never assigns partitions.
-        self._consumer.partitions_for_topic(options.source)
+        subscribe(self._consumer, [options.source], lambda partitions: self.on_position_reset(partitions))
         self._group_metadata: Any = None
 
     def poll(self, limit: int) -> list[InputRecord]:
