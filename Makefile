@@ -41,8 +41,7 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
-	fuzz soak-resources soak-cluster bench-isolation bench-tools bench-kafka bench-security bench-tiered bench-cluster \
-	bench-share bench-console run-cluster test-cluster seaweedfs docs image clean
+	fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -63,15 +62,7 @@ help:
 	@echo "make soak-cluster      check a cluster for anomalies and growth under 500 faults (see ARGS=--help)"
 	@echo "make fuzz [ARGS=...]   fuzz the decoders and a live broker (about 2 minutes; see ARGS=--help)"
 	@echo "make coverage [T=...]  measure the branch coverage of make test and write build/coverage/index.html"
-	@echo "make bench [ARGS=...]  compare throughput with the recorded baseline (about a minute)"
-	@echo "make bench-isolation   measure how hostile loads affect another client and memory (see ARGS=--help)"
-	@echo "make bench-kafka       benchmark against Apache Kafka (about an hour; see ARGS=--help)"
-	@echo "make bench-security    measure the cost of TLS and ACLs (about 10 minutes; see ARGS=--help)"
-	@echo "make bench-tiered      measure tiered storage on SeaweedFS (about 10 minutes and 12 GiB; see ARGS=--help)"
-	@echo "make bench-cluster     compare three brokers with three Kafka nodes (about 7 minutes and 30 GiB; see ARGS=--help)"
-	@echo "make bench-share       compare share groups with Apache Kafka (about 6 minutes; see ARGS=--help)"
-	@echo "make bench-console     measure console searches, page times and startup (about 3 minutes; see ARGS=--help)"
-	@echo "make bench-tools       build the franz-go and librdkafka load generators in build/bench"
+	@echo "make bench [SUITE=...] run a benchmark suite; ARGS=--help lists the suites and the options"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
 	@echo "make clean             remove $(VENV) and all build output, but keep ./data and ./data-cluster"
@@ -178,11 +169,8 @@ soak: setup dev
 		FULL=1 SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 	done
 
-soak-resources: setup dev
-	$(BIN)/python -m tests.bench.soak $(ARGS)
-
-soak-cluster: setup dev seaweedfs
-	$(BIN)/python -m tests.bench.soak_cluster $(ARGS)
+soak-resources soak-cluster:
+	@$(MAKE) --no-print-directory bench SUITE=$@
 
 fuzz: setup dev $(FUZZ_STAMP)
 	$(BIN)/python -m tests.fuzz $(ARGS)
@@ -211,16 +199,12 @@ $(SEAWEEDFS_STAMP):
 
 seaweedfs: $(SEAWEEDFS_STAMP)
 
+# The suites and their prerequisites are listed in tests/bench/__main__.py.
 bench: setup dev
-	$(BIN)/python -m tests.bench $(ARGS)
+	@targets=$$($(BIN)/python -m tests.bench $(SUITE) --prerequisites) && $(MAKE) --silent dev $$targets
+	$(BIN)/python -m tests.bench $(SUITE) $(ARGS)
 
-bench-console: setup dev
-	$(BIN)/python -m tests.bench.console $(ARGS)
-
-bench-isolation: setup dev
-	$(BIN)/python -m tests.bench.isolation $(ARGS)
-
-LOADGEN := tests/bench/kafka/loadgen
+LOADGEN := tests/bench/harness/loadgen
 # Confluent's Go module contains librdkafka as a static library with all codecs. Distribution packages are much older.
 RDKAFKA_MODULE := github.com/confluentinc/confluent-kafka-go/v2@v2.14.1
 require = @command -v $(1) >/dev/null || { echo "$(1) not found: the load generators need $(2)" >&2; exit 1; }
@@ -239,26 +223,15 @@ build/bench/rdkafka-produce: $(LOADGEN)/rdkafka/produce.c
 	test -f $$library || { echo "no librdkafka for this platform: the benchmark needs Linux with glibc" >&2; exit 1; }; \
 	$(CC) -O2 -Wall -I$$vendor -o $@ $< $$library -lm -ldl -lpthread -lrt
 
-build/bench/records.tsv: tests/bench/records.py | dev
+build/bench/records.tsv: tests/bench/harness/records.py | dev
 	@mkdir -p $(@D)
-	$(BIN)/python -m tests.bench.records $@
+	$(BIN)/python -m tests.bench.harness.records $@
 
-bench-tools: build/bench/loadgen build/bench/rdkafka-produce build/bench/records.tsv
+loadgen: build/bench/loadgen build/bench/records.tsv
 
-bench-kafka: setup dev jvm bench-tools $(BENCH_STAMP)
-	$(BIN)/python -m tests.bench.kafka $(ARGS)
+rdkafka-produce: build/bench/rdkafka-produce build/bench/records.tsv
 
-bench-security: setup dev jvm bench-tools
-	$(BIN)/python -m tests.bench.security $(ARGS)
-
-bench-share: setup dev jvm build/bench/loadgen build/bench/records.tsv
-	$(BIN)/python -m tests.bench.share $(ARGS)
-
-bench-tiered: setup dev seaweedfs build/bench/loadgen build/bench/records.tsv
-	$(BIN)/python -m tests.bench.tiered $(ARGS)
-
-bench-cluster: setup dev jvm seaweedfs build/bench/loadgen build/bench/records.tsv
-	$(BIN)/python -m tests.bench.cluster $(ARGS)
+matplotlib: $(BENCH_STAMP)
 
 # --- docs and images ------------------------------------------------------------------------------------------------
 

@@ -7,8 +7,7 @@ PostgreSQL syncs every commit; SeaweedFS does not sync.
 Kafka is warmed up until its JIT compilers are quiet. Odradek's throughput includes the time to offload what a turn
 has left in the write-ahead log.
 
-The compared sides take turns, and a row shows their medians. Rows are printed as they are measured. A failed
-measurement is skipped and makes the exit status 1. Targets are displayed but not enforced.
+The compared sides take turns, and a ratio is that of their medians.
 """
 
 import argparse
@@ -19,15 +18,10 @@ import itertools
 import math
 import os
 import signal
-import sys
-import tempfile
 import time
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from statistics import median
 
 import asyncpg
 import confluent_kafka
@@ -35,18 +29,20 @@ from obstore.store import S3Store
 
 from odradek.broker.cluster.wal.log import MAX_INLINE_BYTES, MAX_OBJECT_BYTES
 from odradek.broker.remote.cloud_backend import PART_BYTES
-from tests.bench.kafka import generators, process
-from tests.bench.kafka.brokers import KafkaUnderTest
-from tests.bench.kafka.generators import LOADGEN, RECORDS
-from tests.bench.kafka.traffic import MAX_JIT_CORES
-from tests.bench.load import MEBIBYTE as MIB
-from tests.bench.load import log, scratch
+from tests.bench.harness import generators, process
+from tests.bench.harness.bench import Bench, alternate
+from tests.bench.harness.brokers import SINGLE_NODE, KafkaBroker, connect
+from tests.bench.harness.generators import LOADGEN, RECORDS
+from tests.bench.harness.report import log, percentile
+from tests.bench.harness.requests import MIB
+from tests.bench.harness.saturation import MAX_JIT_CORES
+from tests.bench.harness.services import run_postgres, run_seaweedfs
 from tests.support import batches
 from tests.support.broker import BrokerProcess
 from tests.support.cluster import DEFAULT_PROPERTIES, Cluster
 from tests.support.metrics_scraper import scrape
 from tests.support.postgres import Postgres
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.raw_client import eventually, produce_values
 from tests.support.seaweedfs import SeaweedFS
 
 NODE_IDS = (1, 2, 3)
@@ -66,7 +62,7 @@ INLINE_BUDGET_KEY = "odradek.cluster.wal.inline.bytes.per.second"
 INLINE_BUDGETS = {"inline": str(1 << 40), "object": "0"}
 LOAD_TURNS = {"inline": 2, "object": 3}
 """In multiples of --seconds, so that a turn spans several offloads."""
-MOVE_TARGET = "2 s at most, aim 0.5 s"
+MOVE_TARGET = "<= 2, aim 0.5"
 TIMEOUT_S = 90
 
 Brokers = Mapping[int, BrokerProcess]
@@ -80,44 +76,28 @@ class PartTimeout(BaseException):
 class Testbed:
     """The servers that all parts share, each started on first use."""
 
-    def __init__(self, stack: contextlib.ExitStack, arguments: argparse.Namespace) -> None:
-        self.arguments = arguments
-        self.directory = stack.enter_context(scratch(None))
-        self.failures: list[str] = []
+    def __init__(self, stack: contextlib.ExitStack, bench: Bench) -> None:
+        self.bench = bench
         self.kafka_processes = stack.enter_context(contextlib.ExitStack())
         self._stack = stack
 
-    @contextlib.contextmanager
-    def attempt(self, name: str) -> Iterator[None]:
-        """Log a failure and continue."""
-        try:
-            yield
-        except Exception:
-            self.failures.append(name)
-            log(f"{name} failed\n{traceback.format_exc()}")
-
     @functools.cached_property
     def postgres(self) -> Postgres:
-        server = self._stack.enter_context(contextlib.closing(Postgres(POSTGRES_SETTINGS)))
-        server.start()
-        return server
+        return self._stack.enter_context(run_postgres(POSTGRES_SETTINGS))
 
     @functools.cached_property
     def seaweedfs(self) -> SeaweedFS:
-        log("starting SeaweedFS")
-        server = SeaweedFS(self.directory / "seaweedfs")
-        self._stack.callback(server.stop)
-        server.start()
-        return server
+        return self._stack.enter_context(run_seaweedfs(self.bench.directory))
 
     @functools.cached_property
     def kafka(self) -> Brokers:
         """Three nodes in combined mode, or none if they are disabled or have failed to start."""
-        if self.arguments.no_kafka:
+        if self.bench.options.no_kafka:
             return {}
         log("starting Kafka")
-        with self.attempt("starting Kafka"):
-            nodes = {n: KafkaUnderTest(self.directory / f"kafka-{n}", properties={"node.id": str(n)}) for n in NODE_IDS}
+        with self.bench.attempt("starting Kafka"):
+            root = self.bench.directory
+            nodes = {n: KafkaBroker(root / f"kafka-{n}", {**SINGLE_NODE, "node.id": str(n)}) for n in NODE_IDS}
             voters = ",".join(f"{n}@{node.host}:{node.controller_port}" for n, node in nodes.items())
             self.kafka_processes.callback(kill, nodes)
             for node in nodes.values():
@@ -133,9 +113,9 @@ class Testbed:
     @contextlib.contextmanager
     def run_cluster(self, properties: Mapping[str, str] | None = None) -> Iterator[Cluster]:
         """Run three brokers with the default timeouts. Leaders stay where they are assigned."""
-        overrides = dict(entry.split("=", 1) for entry in self.arguments.set)
+        overrides = dict(entry.split("=", 1) for entry in self.bench.options.set)
         properties = {"auto.leader.rebalance.enable": "false", **(properties or {}), **overrides}
-        with scratch(str(self.directory)) as home:
+        with self.bench.create_directory() as home:
             cluster = Cluster(home, self.postgres, properties, s3=self.seaweedfs.new_location())
             for name in DEFAULT_PROPERTIES:
                 del cluster.properties[name]
@@ -149,7 +129,7 @@ class Testbed:
                     for line in [line for line in broker.log_text().splitlines() if " WARN" in line][:5]:
                         log(f"broker {node_id}: {line}")
                 if errors := cluster.logged_errors():
-                    self.failures.append("broker log")
+                    self.bench.failures.append("broker log")
                     log(f"the brokers logged errors: {errors}")
                 kill(cluster.brokers)
                 self.postgres.query(f"DROP DATABASE {cluster.database} WITH (FORCE)")
@@ -198,42 +178,25 @@ def kill(brokers: Brokers) -> None:
             broker.kill()
 
 
-def connect(broker: BrokerProcess) -> RawClient:
-    return RawClient((broker.host, broker.port), timeout_s=TIMEOUT_S)
-
-
 # --- rows ---
 
 
-def print_row(name: str, result: str, reference: str = "", ratio: str = "", target: str = "") -> None:
-    print(f"| {name} | {result} | {reference} | {ratio} | {target} |", flush=True)
+def add_ratio(bench: Bench, name: str, unit: str, ours: list[float], theirs: list[float], target: str = "") -> None:
+    bench.add(name, unit, ours, target, reference=theirs, is_paired=False)
 
 
-def format_samples(samples: Sequence[float], unit: str) -> str:
-    if not samples:
-        return "not measured"
-    spread = f" ({min(samples):.2f}-{max(samples):.2f})" if len(samples) > 1 else ""
-    return f"{median(samples):.2f} {unit}{spread}"
-
-
-def print_ratio(name: str, unit: str, results: Sequence[float], references: Sequence[float], target: str = "") -> None:
-    ratio = f"{median(results) / median(references):.2f}" if results and references else ""
-    print_row(name, format_samples(results, unit), format_samples(references, unit), ratio, target)
-
-
-def print_peak(name: str, brokers: Brokers, kafka: Brokers | None = None) -> None:
+def add_peak(bench: Bench, name: str, brokers: Brokers, kafka: Mapping[int, BrokerProcess] = {}) -> None:
     ours, theirs = (
-        [process.peak_megabytes(broker.pid) for broker in side.values() if broker.process is not None]
-        for side in (brokers, kafka or {})
+        sorted(process.peak_megabytes(broker.pid) for broker in side.values() if broker.process is not None)[-1:]
+        for side in (brokers, kafka)
     )
-    reference = f"Kafka: {max(theirs):.0f} MB" if theirs else ""
-    print_row(f"Peak RSS of a broker, {name}", f"{max(ours):.0f} MB", reference, target="250 MB at most, aim 150 MB")
+    add_ratio(bench, f"Peak RSS of a broker, {name}", "MB", ours, theirs, "<= 250, aim 150")
 
 
-def print_costs(name: str, costs: Mapping[str, tuple[float, float]]) -> None:
-    """Print quotients, given as (dividend, divisor)."""
+def add_costs(bench: Bench, name: str, costs: Mapping[str, tuple[float, float]]) -> None:
+    """Add quotients, given as (dividend, divisor)."""
     for unit, (dividend, divisor) in costs.items():
-        print_row(f"Cost, {name}: {unit}", f"{dividend / divisor:,.3f}" if divisor else "not measured")
+        bench.add(f"Cost, {name}: {unit}", "", [dividend / divisor] if divisor else [])
 
 
 # --- topics and loads ---
@@ -285,29 +248,20 @@ def write_to_all(brokers: Iterable[BrokerProcess], topic: str, partitions: Itera
 
 
 @functools.cache
-def read_records() -> list[list[bytes]]:
-    """Return some keys and values from the load generators' input."""
-    with RECORDS.open("rb") as lines:
-        return [line.split(b"\t")[:2] for line in itertools.islice(lines, BATCH_RECORDS)]
-
-
-@functools.cache
 def build_batch() -> bytes:
-    timestamp = int(time.time() * 1000)
-    records = [batches.Record(key=key, value=value, timestamp=timestamp) for key, value in read_records()]
-    return batches.build(records, producer_id=0, producer_epoch=0, base_sequence=0)
+    return generators.build_batches(1, BATCH_RECORDS, producer_id=0, producer_epoch=0, base_sequence=0)[0]
 
 
 @contextlib.contextmanager
 def start_load(
-    directory: Path, topics: Mapping[str, BrokerProcess], partitions: int
+    bench: Bench, topics: Mapping[str, BrokerProcess], partitions: int
 ) -> Iterator[Callable[[float], tuple[float, float]]]:
     """Yield a function that saturates the topics' leaders for some seconds, and returns the MB and the actual time.
 
     The generator replays prepared batches with idempotence, which leaves the CPU time to the servers.
     """
     with contextlib.ExitStack() as stack:
-        inputs = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
+        inputs = stack.enter_context(bench.create_directory())
         for partition in range(partitions):
             (inputs / str(partition)).write_bytes(build_batch())
         connections = LOAD_CONNECTIONS * LOAD_PARTITIONS // partitions
@@ -344,6 +298,7 @@ def start_franz_go(
 def start_librdkafka(broker: BrokerProcess, topic: str) -> Iterator[Callable[[float], Mapping[str, float]]]:
     settings = {"linger.ms": 0, "enable.idempotence": True, "socket.nagle.disable": True, "message.timeout.ms": 30_000}
     producer = confluent_kafka.Producer({"bootstrap.servers": broker.bootstrap, "log_level": 2, **settings})
+    records = generators.read_records(BATCH_RECORDS)
 
     def run(seconds: float) -> Mapping[str, float]:
         count, results = int(seconds * RECORDS_PER_S), []
@@ -353,7 +308,7 @@ def start_librdkafka(broker: BrokerProcess, topic: str) -> Iterator[Callable[[fl
 
         def send() -> None:
             start = time.monotonic()
-            for index, (key, value) in zip(range(count), itertools.cycle(read_records())):
+            for index, (key, value) in zip(range(count), itertools.cycle(records)):
                 time.sleep(max(0.0, start + index / RECORDS_PER_S - time.monotonic()))
                 producer.produce(topic, value, key, on_delivery=on_delivery)
 
@@ -363,43 +318,43 @@ def start_librdkafka(broker: BrokerProcess, topic: str) -> Iterator[Callable[[fl
                 producer.poll(0.05)
             sender.result()
         assert None not in results, "records were not delivered"
-        results.sort()
-        return {"p50": results[count // 2], "p99": results[count * 99 // 100]}
+        return {"p50": percentile(results, 50), "p99": percentile(results, 99)}
 
     yield run
 
 
-def warm_up(kafka: Brokers, topics: Sequence[str], limit_s: float) -> None:
+def warm_up(bench: Bench, kafka: Brokers, topics: Sequence[str]) -> None:
     """Run the latency workload until Kafka's JIT compilers are quiet, and print the cores that they use at the end."""
     pids, start = [node.pid for node in kafka.values()], time.monotonic()
     with contextlib.ExitStack() as stack:
         libraries = (start_franz_go, start_librdkafka)
         producers = [stack.enter_context(library(kafka[1], topic)) for library in libraries for topic in topics]
         while True:
-            before, step_start = process.thread_times(pids), time.monotonic()
+            meter = process.CpuMeter(*pids)
             medians = ", ".join(f"{producer(2)['p50']:.1f}" for producer in producers)
-            threads, now = process.thread_deltas(before, process.thread_times(pids)), time.monotonic()
-            cores = sum(thread.running_s for thread in threads) / (now - step_start)
-            jit_cores = sum(thread.running_s for thread in threads if thread.is_jit) / (now - step_start)
+            cpu, elapsed_s = meter.read(), time.monotonic() - start
+            cores, jit_cores = cpu.running_s / cpu.seconds, cpu.jit_s / cpu.seconds
             log(f"warming up Kafka: p50 {medians} ms, {cores:.2f} cores, {jit_cores:.2f} of them for the JIT")
-            if jit_cores <= MAX_JIT_CORES or now - start > limit_s:
-                name = f"Cores of all Kafka nodes at {RECORDS_PER_S:,} records/s after {now - start:.0f} s, and for JIT"
-                return print_row(name, f"{cores:.2f}", f"{jit_cores:.2f}", target=f"JIT: {MAX_JIT_CORES} at most")
+            if jit_cores <= MAX_JIT_CORES or elapsed_s > bench.options.warm_up_seconds:
+                break
+    name = f"All Kafka nodes at {RECORDS_PER_S:,} records/s after {elapsed_s:.0f} s"
+    bench.add(name, "cores", cores)
+    bench.add(f"{name}, JIT", "cores", jit_cores, f"<= {MAX_JIT_CORES}")
 
 
-def run_latency(testbed: Testbed) -> None:
+def run_latency(testbed: Testbed, bench: Bench) -> None:
     """Time single records with linger.ms=0, and measure the costs of an idle cluster and of small commits."""
-    kafka, seconds = testbed.kafka, testbed.arguments.seconds
+    kafka, seconds = testbed.kafka, bench.options.seconds
     topics = {side: f"latency-{side.split()[0]}" for side in (ODRADEK, *KAFKA_CONFIGS)}
     sides: dict[str, Brokers] = {}
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: testbed.seaweedfs)  # mostly waits for its master
         if kafka:
-            with testbed.attempt("warming up Kafka"):
+            with bench.attempt("warming up Kafka"):
                 for side, configs in KAFKA_CONFIGS.items():
                     create_topic(kafka, topics[side], spread_leaders(LATENCY_PARTITIONS), configs)
                     sides[side] = kafka
-                warm_up(kafka, [topics[side] for side in sides], testbed.arguments.warm_up_seconds)
+                warm_up(bench, kafka, [topics[side] for side in sides])
     with testbed.run_cluster() as cluster:
         create_topic(cluster.brokers, topics[ODRADEK], spread_leaders(LATENCY_PARTITIONS))
         sides[ODRADEK] = cluster.brokers
@@ -416,7 +371,7 @@ def run_latency(testbed: Testbed) -> None:
             "PostgreSQL CPU ms/s, at most": (idle["postgres_cpu_ms"], broker_s),
             "broker CPU ms/s, at most": (idle["broker_cpu_ms"], broker_s),
         }
-        print_costs("per idle broker", costs)
+        add_costs(bench, "per idle broker", costs)
 
         used: Counter[str] = Counter()
         for library, rate, start_producer in (
@@ -427,21 +382,21 @@ def run_latency(testbed: Testbed) -> None:
             samples: Samples = defaultdict(list)
             with contextlib.ExitStack() as stack:
                 producers = {side: stack.enter_context(start_producer(sides[side][1], topics[side])) for side in sides}
-                for number, side in itertools.product(range(-1, testbed.arguments.rounds), sides):
-                    with testbed.attempt(f"latency of {side} with {library}"):
-                        if number < 0:
-                            producers[side](seconds / 6)
-                            continue
+                for side, producer in producers.items():
+                    with bench.attempt(f"warming up {side} with {library}"):
+                        producer(seconds / 6)
+                for side in alternate(sides, bench.rounds):
+                    with bench.attempt(f"latency of {side} with {library}"):
                         before = testbed.count(cluster)
                         report = producers[side](seconds)
                         if side == ODRADEK and rate == RECORDS_PER_S:
                             used += testbed.count(cluster) - before
-                        for percentile, value in report.items():
-                            samples[f"{side} {percentile}"].append(value)
-            for percentile in ("p50", "p99"):
-                for side, target in ((FLUSHING_KAFKA, "1.0 at most"), (DEFAULT_KAFKA, "aim 1.0")):
-                    name = f"Produce {percentile} at {rate:,} records/s, {library} : {side}"
-                    print_ratio(name, "ms", samples[f"{ODRADEK} {percentile}"], samples[f"{side} {percentile}"], target)
+                        for key, value in report.items():
+                            samples[f"{side} {key}"].append(value)
+            for key in ("p50", "p99"):
+                for side, target in ((FLUSHING_KAFKA, "ratio <= 1"), (DEFAULT_KAFKA, "aim 1")):
+                    name = f"Produce {key} at {rate:,} records/s, {library} : {side}"
+                    add_ratio(bench, name, "ms", samples[f"{ODRADEK} {key}"], samples[f"{side} {key}"], target)
         costs = {
             "commits/s of all brokers": (used["commits"], used["seconds"]),
             "payload bytes per commit": (used["bytes"], used["commits"]),
@@ -450,8 +405,8 @@ def run_latency(testbed: Testbed) -> None:
             "PostgreSQL WAL bytes per commit": (used["postgres_wal_bytes"], used["commits"]),
             "broker CPU ms per commit": (used["broker_cpu_ms"], used["commits"]),
         }
-        print_costs(f"{RECORDS_PER_S:,} records/s", costs)
-        print_peak(f"{RECORDS_PER_S:,} records/s", cluster.brokers)
+        add_costs(bench, f"{RECORDS_PER_S:,} records/s", costs)
+        add_peak(bench, f"{RECORDS_PER_S:,} records/s", cluster.brokers)
 
 
 # --- throughput ---
@@ -505,7 +460,7 @@ def create_load(
     """Create one topic per leader, and return `start_load` for them."""
     for leader in NODE_IDS:
         create_topic(brokers, f"{name}-{leader}", [leader] * LOAD_PARTITIONS, configs)
-    return start_load(testbed.directory, {f"{name}-{n}": brokers[n] for n in NODE_IDS}, LOAD_PARTITIONS)
+    return start_load(testbed.bench, {f"{name}-{n}": brokers[n] for n in NODE_IDS}, LOAD_PARTITIONS)
 
 
 def wait_for_offloads(cluster: Cluster) -> float:
@@ -529,9 +484,9 @@ def wait_for_offloads(cluster: Cluster) -> float:
     return busy_s
 
 
-def run_throughput(testbed: Testbed) -> None:
+def run_throughput(testbed: Testbed, bench: Bench) -> None:
     """Saturate all brokers, with every batch inline or every batch in an object."""
-    kafka, seconds = testbed.kafka, testbed.arguments.seconds
+    kafka, seconds = testbed.kafka, bench.options.seconds
     rates: Samples = defaultdict(list)
     used: dict[str, Counter[str]] = defaultdict(Counter)
     sides: dict[str, Callable[[], float]] = {}
@@ -552,7 +507,7 @@ def run_throughput(testbed: Testbed) -> None:
 
     with contextlib.ExitStack() as stack:
         for mode, budget in INLINE_BUDGETS.items():
-            with testbed.attempt(f"starting the {mode} cluster"):
+            with bench.attempt(f"starting the {mode} cluster"):
                 # The short interval offloads the rest of a round before the next side runs.
                 properties = {INLINE_BUDGET_KEY: budget, "odradek.cluster.checkpoint.interval.ms": "3000"}
                 clusters[mode] = stack.enter_context(testbed.run_cluster(properties))
@@ -564,26 +519,29 @@ def run_throughput(testbed: Testbed) -> None:
         )
         sides["bare PUTs"] = lambda: asyncio.run(measure_bare_puts(testbed.seaweedfs, seconds))
         for side, configs in KAFKA_CONFIGS.items() if kafka else ():
-            with testbed.attempt(f"creating topics on {side}"):
+            with bench.attempt(f"creating topics on {side}"):
                 load = stack.enter_context(create_load(testbed, kafka, f"load-{side.split()[0]}", configs))
                 load(seconds / 2)
                 sides[side] = functools.partial(measure_kafka, load)
         for cluster in clusters.values():
             wait_for_offloads(cluster)
-        for number in range(testbed.arguments.rounds):
-            for side in reversed(sides) if number % 2 else sides:
-                with testbed.attempt(f"throughput of {side}"):
-                    os.sync()
-                    rates[side].append(sides[side]())
-                    log(f"{side}: {rates[side][-1]:.0f} MB/s")
+        for side in alternate(sides, bench.rounds):
+            with bench.attempt(f"throughput of {side}"):
+                os.sync()
+                rates[side].append(sides[side]())
+                log(f"{side}: {rates[side][-1]:.0f} MB/s")
 
         for mode, bare in zip(INLINE_BUDGETS, ("bare commits", "bare PUTs"), strict=True):
-            for side, target in ((bare, "0.7 at least, aim 0.9"), (FLUSHING_KAFKA, "aim 1.0"), (DEFAULT_KAFKA, "")):
-                print_ratio(f"Throughput, {mode} WAL : {side}", "MB/s", rates[mode], rates[side], target)
-            print_ratio(f"Acknowledged in a burst, {mode} WAL : {bare}", "MB/s", rates[f"{mode} burst"], rates[bare])
+            for side, target in ((bare, "ratio >= 0.7, aim 0.9"), (FLUSHING_KAFKA, "aim 1.0"), (DEFAULT_KAFKA, "")):
+                add_ratio(bench, f"Throughput, {mode} WAL : {side}", "MB/s", rates[mode], rates[side], target)
+            add_ratio(
+                bench, f"Acknowledged in a burst, {mode} WAL : {bare}", "MB/s", rates[f"{mode} burst"], rates[bare]
+            )
             if mode == "inline":  # an offload also uploads each byte, which competes for the same cores here
                 both = [1 / (1 / first + 1 / put) for first, put in zip(rates[bare], rates["bare PUTs"], strict=False)]
-                print_ratio("Throughput, inline WAL : bare commits and then PUTs (computed)", "MB/s", rates[mode], both)
+                add_ratio(
+                    bench, "Throughput, inline WAL : bare commits and then PUTs (computed)", "MB/s", rates[mode], both
+                )
             if not (total := used[mode]):
                 continue
             megabytes = total["bytes"] / 1e6
@@ -599,10 +557,10 @@ def run_throughput(testbed: Testbed) -> None:
                 "packs per offload": (total["packs"], total["offloads"]),
                 "pack requests per offload": (total["pack_requests"], total["offloads"]),
             }
-            print_costs(f"saturated {mode} WAL", costs)
-            print_peak(f"saturated {mode} WAL", clusters[mode].brokers, kafka)
+            add_costs(bench, f"saturated {mode} WAL", costs)
+            add_peak(bench, f"saturated {mode} WAL", clusters[mode].brokers, kafka)
     rate = asyncio.run(measure_bare_commits(testbed.postgres, 300, seconds / 2))
-    print_row("Bare commits of 300 bytes on three connections", f"{rate:,.0f}/s")
+    bench.add("Bare commits of 300 bytes on three connections", "/s", rate)
 
 
 # --- failover and moves ---
@@ -625,20 +583,20 @@ def measure_failover(brokers: Brokers, victim: int, partitions: int) -> float:
     return time.monotonic() - start
 
 
-def run_failover(testbed: Testbed) -> None:
+def run_failover(testbed: Testbed, bench: Bench) -> None:
     """Kill one broker on each side, once. For Kafka it is not the active controller, which would take longer."""
-    partitions, ours, theirs = testbed.arguments.partitions, [], []
+    partitions, ours, theirs = bench.options.partitions, [], []
     if kafka := testbed.kafka:
-        with testbed.attempt("failover of Kafka"), testbed.kafka_processes, connect(kafka[1]) as client:
+        with bench.attempt("failover of Kafka"), testbed.kafka_processes, connect(kafka[1]) as client:
             topics = [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]
             controller = client.request("describe_quorum", 0, topics=topics).topics[0].partitions[0].leader_id
             theirs.append(measure_failover(kafka, replicas_led_by(controller)[-1], partitions))
             log(f"Kafka: {theirs[0]:.2f} s")
-    with testbed.attempt("failover of Odradek"), testbed.run_cluster() as cluster:
+    with bench.attempt("failover of Odradek"), testbed.run_cluster() as cluster:
         ours.append(measure_failover(cluster.brokers, NODE_IDS[-1], partitions))
-        print_peak(f"{partitions:,} partitions after a failover", cluster.brokers)
+        add_peak(bench, f"{partitions:,} partitions after a failover", cluster.brokers)
     name = f"Unavailability after SIGKILL, {partitions:,} partitions : Kafka"
-    print_ratio(name, "s", ours, theirs, "1.0 at most, aim 0.5")
+    add_ratio(bench, name, "s", ours, theirs, "ratio <= 1, aim 0.5")
 
 
 def measure_move(cluster: Cluster, leader: int) -> tuple[float, float]:
@@ -655,46 +613,41 @@ def measure_move(cluster: Cluster, leader: int) -> tuple[float, float]:
         return moved - start, time.monotonic() - moved
 
 
-def fill_and_move(testbed: Testbed, cluster: Cluster, label: str, limit_s: float) -> None:
+def fill_and_move(bench: Bench, cluster: Cluster, label: str, limit_s: float) -> None:
     """Saturate one partition until it has the target size or the time is up, and reassign it immediately."""
     create_topic(cluster.brokers, "move", [1])
     total_mb, start = 0.0, time.monotonic()
-    with start_load(testbed.directory, {"move": cluster[1]}, 1) as load:
-        while total_mb * 1e6 < testbed.arguments.gib * 1024 * MIB and time.monotonic() - start < limit_s:
-            total_mb += load(min(2.0, testbed.arguments.seconds))[0]
+    with start_load(bench, {"move": cluster[1]}, 1) as load:
+        while total_mb * 1e6 < bench.options.gib * 1024 * MIB and time.monotonic() - start < limit_s:
+            total_mb += load(min(2.0, bench.options.seconds))[0]
     fill_s, backlog_mb = time.monotonic() - start, read_metrics(cluster[1])["wal_bytes"] / 1e6
     moved_s, _ = measure_move(cluster, 2)
     name = f"Moving a {total_mb * 1e6 / 1024 / MIB:.1f} GiB partition, {label}, {backlog_mb:.0f} MB in the WAL"
-    print_row(name, f"{moved_s:.2f} s", target=MOVE_TARGET)
-    print_row(f"Throughput of one partition, {label}", f"{total_mb / fill_s:.0f} MB/s")
-    print_peak(f"filling one partition, {label}", cluster.brokers)
+    bench.add(name, "s", moved_s, MOVE_TARGET)
+    bench.add(f"Throughput of one partition, {label}", "MB/s", total_mb / fill_s)
+    add_peak(bench, f"filling one partition, {label}", cluster.brokers)
 
 
-def run_move(testbed: Testbed) -> None:
+def run_move(testbed: Testbed, bench: Bench) -> None:
     """Move a busy partition, and then a quiet one. The worst case is a full WAL that must all be uploaded."""
     testbed.kafka_processes.close()
     with testbed.run_cluster({INLINE_BUDGET_KEY: INLINE_BUDGETS["inline"]}) as cluster:
-        fill_and_move(testbed, cluster, "unlimited inline budget", 3 * testbed.arguments.seconds)
+        fill_and_move(bench, cluster, "unlimited inline budget", 3 * bench.options.seconds)
     with testbed.run_cluster() as cluster:
-        fill_and_move(testbed, cluster, "default config", testbed.arguments.fill_seconds)
-        moves = []
+        fill_and_move(bench, cluster, "default config", bench.options.fill_seconds)
         for leader in (3, 1, 2):
             os.sync()
-            moves.append(measure_move(cluster, leader))
-        writes, reads = zip(*moves, strict=True)
-        print_row("Moving it again while it is quiet", format_samples(writes, "s"), target=MOVE_TARGET)
-        print_row("Reading its first record after a move", format_samples(reads, "s"))
+            write_s, read_s = measure_move(cluster, leader)
+            bench.add("Moving it again while it is quiet", "s", write_s, MOVE_TARGET)
+            bench.add("Reading its first record after a move", "s", read_s)
 
 
-BENCHMARKS = {"latency": run_latency, "throughput": run_throughput, "failover": run_failover, "move": run_move}
+PARTS = {"latency": run_latency, "throughput": run_throughput, "failover": run_failover, "move": run_move}
 """In the order in which they run: the failover ends Kafka."""
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=BENCHMARKS, default=list(BENCHMARKS))
+def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=float, default=3, help="length of one side's turn")
-    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--warm-up-seconds", type=float, default=125, help="limit of Kafka's warm-up for the latency")
     parser.add_argument("--partitions", type=int, default=1000, help="partitions during the failover")
     parser.add_argument("--gib", type=float, default=5, help="size of the moved partition")
@@ -702,30 +655,23 @@ def main() -> None:
     parser.add_argument("--part-seconds", type=float, default=300, help="time after which a part is abandoned")
     parser.add_argument("--no-kafka", action="store_true", help="measure only Odradek and the bare references")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="properties of Odradek's brokers")
-    arguments = parser.parse_args()
 
+
+def run(bench: Bench) -> None:
     def on_alarm(*_: object) -> None:
         raise PartTimeout
 
+    def run_part(name: str, bench: Bench) -> None:
+        log(f"running {name}")
+        try:
+            signal.alarm(math.ceil(bench.options.part_seconds))
+            PARTS[name](testbed, bench)
+        except PartTimeout as error:
+            raise TimeoutError("--part-seconds has passed") from error
+        finally:
+            signal.alarm(0)
+
     signal.signal(signal.SIGALRM, on_alarm)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print("| Measurement | Result (range) | Reference (range) | Ratio | Target |\n|---|---:|---:|---:|---|", flush=True)
     with contextlib.ExitStack() as stack:
-        testbed = Testbed(stack, arguments)
-        for name in (name for name in BENCHMARKS if name in arguments.only):
-            log(f"running {name}")
-            with testbed.attempt(name):
-                try:
-                    signal.alarm(math.ceil(arguments.part_seconds))
-                    BENCHMARKS[name](testbed)
-                except PartTimeout as error:
-                    raise TimeoutError("--part-seconds has passed") from error
-                finally:
-                    signal.alarm(0)
-    log("finished")
-    if testbed.failures:
-        sys.exit(f"failed: {', '.join(testbed.failures)}")
-
-
-if __name__ == "__main__":
-    main()
+        testbed = Testbed(stack, bench)
+        bench.run_parts({name: functools.partial(run_part, name) for name in PARTS})

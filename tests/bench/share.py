@@ -4,24 +4,26 @@ The records are keyed JSON in batches of 16 KiB. The brokers take turns, and alw
 
 For each ShareFetch, Kafka reads the header of every batch within fetch.max.bytes (50 MiB by default), although it
 acquires only 500 records. With a backlog that dominates its cost, so there are also rows with a small fetch size.
-"""
 
-from __future__ import annotations
+A part is named after its client, settings and number of consumers. The raw client runs only if it is selected.
+"""
 
 import argparse
 import contextlib
 import time
 import uuid
 from collections.abc import Iterator
+from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
-from tests.bench.kafka import generators, process
-from tests.bench.kafka.brokers import KAFKA, ODRADEK, create_broker
-from tests.bench.kafka.generators import Generator, start_loadgen
-from tests.bench.load import MEBIBYTE, format_ratio, log, scratch
+from tests.bench.harness import generators, process
+from tests.bench.harness.bench import Bench, take_turns
+from tests.bench.harness.brokers import SIDES, SINGLE_NODE
+from tests.bench.harness.generators import Generator, start_loadgen
+from tests.bench.harness.report import log
+from tests.bench.harness.requests import MIB
 from tests.support import java
 from tests.support.broker import BrokerProcess
 from tests.support.share_queue import join_share_group, set_group_configs
@@ -31,8 +33,9 @@ BATCH_BYTES = 16 * 1024
 CLIENTS = ("java", "franz-go", "raw")
 """The last one does not decode the records."""
 JAVA_SOURCE = Path(java.__file__).with_name("jvm") / "ShareLoad.java"
-JOIN_S = 1.0
+JOIN_S, MEASURE_S, WARM_UP_S = 1.0, 1.5, 45
 PROPERTIES = {
+    **SINGLE_NODE,
     "group.share.heartbeat.interval.ms": "500",
     "group.share.min.heartbeat.interval.ms": "500",
     "group.share.assignment.interval.ms": "0",
@@ -41,7 +44,7 @@ PROPERTIES = {
 
 
 class Settings(NamedTuple):
-    fetch_max_bytes: int = 50 * MEBIBYTE
+    fetch_max_bytes: int = 50 * MIB
     max_record_locks: int = 2_000
 
 
@@ -54,12 +57,18 @@ class Case(NamedTuple):
     consumers: int
 
 
-class Sample(NamedTuple):
-    thousand_records_per_s: float
-    cpu_ns_per_record: float
-    busy_cores: float
-    jit_cores: float
-    active_consumers: int
+PARTS = {
+    f"{client}-{settings}-{consumers}": Case(client, settings, consumers)
+    for client, settings, consumers in product(CLIENTS, SETTINGS, (1, 10, 100))
+}
+COLUMNS = (
+    ("throughput", "1000/s", "ratio >= 1, aim 1.5"),
+    ("CPU per record without JIT", "ns", "ratio <= 1"),
+    ("busy cores without JIT", "", ""),
+    ("JIT cores", "", ""),
+    ("consumers that got records", "", ""),
+)
+"""The name, unit and target of each value that `measure` returns."""
 
 
 @contextlib.contextmanager
@@ -76,7 +85,7 @@ def start_consumers(broker: BrokerProcess, jvm: Generator, case: Case, group: st
         yield load
 
 
-def measure(broker: BrokerProcess, jvm: Generator, case: Case, seconds: float) -> Sample:
+def measure(broker: BrokerProcess, jvm: Generator, case: Case, seconds: float) -> tuple[float, ...]:
     """Consume the topic from its start with a new group."""
     group, locks = uuid.uuid4().hex, SETTINGS[case.settings].max_record_locks
     set_group_configs(broker, group, auto_offset_reset="earliest", partition_max_record_locks=locks)
@@ -84,62 +93,41 @@ def measure(broker: BrokerProcess, jvm: Generator, case: Case, seconds: float) -
         join_share_group(connection, group, TOPIC)
     with start_consumers(broker, jvm, case, group) as load:
         assert any(load.call(JOIN_S)["records"] for _ in range(20)), f"{case} received nothing"
-        threads, cpu_s = process.thread_times([broker.pid]), process.cpu_seconds(broker.pid)
+        meter = process.CpuMeter(broker.pid)
         report = load.call(seconds)
-        cpu_s = process.cpu_seconds(broker.pid) - cpu_s
-        deltas = process.thread_deltas(threads, process.thread_times([broker.pid]))
-    jit_s = sum(thread.running_s for thread in deltas if thread.is_jit)
-    records, seconds, cpu_s = report["records"], report["seconds"], cpu_s - jit_s
+        cpu = meter.read()
+    records, seconds, cpu_s = report["records"], report["seconds"], cpu.total_s - cpu.jit_s
     assert records, f"{case} received nothing; the backlog may be too small"
-    rate = records / seconds / 1e3
-    return Sample(rate, cpu_s / records * 1e9, cpu_s / seconds, jit_s / seconds, int(report["active"]))
+    return records / seconds / 1e3, cpu_s / records * 1e9, cpu_s / seconds, cpu.jit_s / seconds, report["active"]
 
 
-def print_rows(name: str, rounds: list[list[Sample]]) -> None:
-    rates, costs, *others = zip(*(zip(*samples, strict=True) for samples in rounds), strict=True)
-    print(format_ratio(f"Throughput, {name}", "k/s", rates, "1.0 at least, aim 1.5"))
-    print(format_ratio(f"CPU per record without JIT, {name}", "ns", costs, "1.0 at most"))
-    for label, pairs in zip(("Busy cores without JIT", "JIT cores", "Consumers that got records"), others, strict=True):
-        ours, theirs = map(median, zip(*pairs, strict=True))
-        print(f"| {label}, {name} | {ours:.3g} | {theirs:.3g} | | |", flush=True)
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(only=["java", "franz-go"])
+    parser.add_argument("--records", type=int, default=4_000_000, help="size of the backlog (default: %(default)s)")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS[:2])
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS))
-    parser.add_argument("--consumers", nargs="+", type=int, default=[1, 10, 100])
-    parser.add_argument("--records", type=int, default=4_000_000, help="size of the backlog")
-    parser.add_argument("--seconds", type=float, default=1.5, help="length of a measurement")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--warm-up-seconds", type=float, default=45, help="for the JIT compilers")
-    options = parser.parse_args()
+def run(bench: Bench) -> None:
     with contextlib.ExitStack() as stack:
         brokers = []
-        for side in (ODRADEK, KAFKA):
+        for side in SIDES:
             log(f"starting and filling {side}")
-            broker = create_broker(side, stack.enter_context(scratch(None)), properties=PROPERTIES)
-            brokers.append(stack.enter_context(contextlib.closing(broker)))
-            broker.start()
-            with broker.connect() as connection:
-                connection.create_topic(TOPIC, retention_ms="-1")
+            broker, client = stack.enter_context(bench.run_broker(PROPERTIES, side))
+            brokers.append(broker)
+            client.create_topic(TOPIC, retention_ms="-1")
             with start_loadgen("fill", broker, TOPIC, batch_bytes=BATCH_BYTES) as producer:
-                producer.call(options.records)
+                producer.call(bench.options.records)
         command = java.program_command(JAVA_SOURCE, jvm_options=("-Xmx1G", "-XX:+UseParallelGC"))
         jvm = stack.enter_context(generators.start(command))
         log("warming Kafka and the Java client up")
-        end_s = time.monotonic() + options.warm_up_seconds
+        end_s = time.monotonic() + WARM_UP_S * bench.scale
         while time.monotonic() < end_s:  # small fetches are frequent, which the JIT compiler needs
-            for client in options.clients:
-                measure(brokers[1], jvm, Case(client, "tuned", 10), 4)
-        print("| Measurement | Odradek | Kafka | Ratio (range) | Target |\n|---|---:|---:|---:|---|")
-        for case in map(Case._make, product(options.clients, options.settings, options.consumers)):
-            rounds = [
-                [measure(broker, jvm, case, options.seconds) for broker in brokers] for _ in range(options.rounds)
-            ]
-            print_rows(f"{case.consumers} x {case.client}, {case.settings}", rounds)
-        print(format_ratio("RSS", "MB", [tuple(process.resident_megabytes(b.pid) for b in brokers)], "0.1 at most"))
-
-
-if __name__ == "__main__":
-    main()
+            for library in dict.fromkeys(PARTS[name].client for name in bench.selected):
+                measure(brokers[1], jvm, Case(library, "tuned", 10), 4 * bench.scale)
+        for name in bench.selected:
+            measure_case = partial(measure, jvm=jvm, case=PARTS[name], seconds=MEASURE_S * bench.scale)
+            for samples in zip(*take_turns(brokers, bench.rounds, measure_case), strict=True):
+                for (label, unit, target), ours, theirs in zip(COLUMNS, *samples, strict=True):
+                    bench.add(f"{name}: {label}", unit, ours, target, reference=theirs)
+            bench.flush()
+        ours, theirs = (process.resident_megabytes(broker.pid) for broker in brokers)
+        bench.add("RSS", "MB", ours, "ratio <= 0.1", reference=theirs)

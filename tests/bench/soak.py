@@ -1,4 +1,4 @@
-"""Runs a mixed load with topic, group, producer and connection churn, and reports resource trends (Linux only).
+"""Runs a mixed load with topic, group, producer and connection churn, and reports resource trends.
 
 Every cycle uses new names and ids, and all expiration times are seconds long, so any lasting growth is a leak. The
 first third of the run is warm-up. Exits with 1 if the median of the last third exceeds that of the second by more than
@@ -6,15 +6,15 @@ the tolerance, the broker logs an error, or `odradek verify` fails.
 """
 
 import argparse
-import contextlib
 import os
-import sys
-import tempfile
 import time
-from pathlib import Path
 from statistics import linear_regression, median
 from typing import Any
 
+from tests.bench.harness import process
+from tests.bench.harness.bench import Bench
+from tests.bench.harness.report import Table
+from tests.bench.harness.requests import now_ms
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
@@ -67,7 +67,7 @@ def call(client: RawClient, api: str, version: int, **values: Any) -> Struct:
 
 
 def build_batch(cycle: int, **fields: Any) -> bytes:
-    due_ms = int(time.time() * 1000) + 500
+    due_ms = now_ms() + 500
     records = [batches.Record(os.urandom(50 << cycle % 7), b"%d" % key, timestamp=due_ms) for key in range(10)]
     return batches.build(records, codec=cycle % 5, **fields)
 
@@ -163,18 +163,17 @@ def run_cycle(broker: BrokerProcess, cycle: int) -> None:
 
 def sample(broker: BrokerProcess) -> tuple[float, ...]:
     """Return a value for each key of TOLERANCES."""
-    return broker.resident_bytes() / 1e6, *(len(os.listdir(f"/proc/{broker.pid}/{name}")) for name in ("fd", "task"))
+    return broker.resident_bytes() / 1e6, process.count_descriptors(broker.pid), process.count_threads(broker.pid)
 
 
 def cpu_seconds(broker: BrokerProcess) -> float:
-    """Return the CPU time of this process, the broker and its exited children."""
-    ticks = Path(f"/proc/{broker.pid}/stat").read_text().rpartition(")")[2].split()[11:15]
-    return time.process_time() + sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+    """Return the CPU time of this process, the broker and its children."""
+    return time.process_time() + process.cpu_seconds(broker.pid)
 
 
 def soak(broker: BrokerProcess, duration_s: float, cpu_share: float) -> bool:
     """Run the load, print the trends and return whether they are flat."""
-    with RawClient((broker.host, broker.port)) as client:
+    with broker.connect() as client:
         for name, configs in TOPICS.items():
             client.create_topic(name, **configs)
         # Fill the bounded cache of coordinator partitions, which would look like a leak for most of the run.
@@ -182,16 +181,14 @@ def soak(broker: BrokerProcess, duration_s: float, cpu_share: float) -> bool:
         client.request("find_coordinator", 4, key_type=0, coordinator_keys=[f"warm-up-{n}" for n in range(20_000)])
     started, started_cpu_s, next_report_s = time.monotonic(), cpu_seconds(broker), 0.0
     samples: dict[float, tuple[float, ...]] = {}
-    print(*(f"{name:>12}" for name in ("minutes", "cycles", *TOLERANCES)))
+    table = Table(dict.fromkeys(("minutes", "cycles", *TOLERANCES), 12))
     while (elapsed_s := time.monotonic() - started) < duration_s:
         run_cycle(broker, len(samples))
         time.sleep(max(0, started + (cpu_seconds(broker) - started_cpu_s) / cpu_share - time.monotonic()))
         samples[elapsed_s] = sample(broker)
         if elapsed_s >= next_report_s:
             next_report_s += duration_s / 15
-            print(
-                *(f"{round(value, 1):12}" for value in (elapsed_s / 60, len(samples), *samples[elapsed_s])), flush=True
-            )
+            table.print_row(*(str(round(value, 1)) for value in (elapsed_s / 60, len(samples), *samples[elapsed_s])))
     verdicts = []
     for index, (name, tolerance) in enumerate(TOLERANCES.items()):
         series = {at_s: values[index] for at_s, values in samples.items() if at_s >= duration_s / 3}
@@ -203,24 +200,19 @@ def soak(broker: BrokerProcess, duration_s: float, cpu_share: float) -> bool:
     return all(verdicts)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=30)
-    parser.add_argument(
-        "--cpu", type=float, default=0.15, help="share of one core for the broker and the load together"
-    )
-    options = parser.parse_args()
-    with (
-        tempfile.TemporaryDirectory(prefix="odradek-soak-") as directory,
-        contextlib.closing(BrokerProcess(Path(directory), PROPERTIES)) as broker,
-    ):
-        broker.start()
-        is_flat = soak(broker, options.minutes * 60, options.cpu)
-        assert broker.stop() == 0, broker.log_tail()
+def check_leaks(bench: Bench) -> None:
+    with bench.run_broker(PROPERTIES) as (broker, client):
+        client.close()
+        is_flat = soak(broker, bench.options.minutes * 60, bench.options.cpu)
+        assert broker.stop() == 0
         assert not broker.logged_errors(), broker.logged_errors()[:10]
         cli.run("verify", str(broker.data_directory))
-    return 0 if is_flat else 1
+    assert is_flat, "a resource keeps growing"
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+PARTS = {"leaks": check_leaks}
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--cpu", type=float, default=0.15, help="share of one core for the broker and the load")

@@ -10,26 +10,22 @@ from __future__ import annotations
 import argparse
 import random
 import shutil
-import signal
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.bench.harness.bench import Bench
+from tests.bench.harness.report import log
+from tests.bench.harness.services import run_seaweedfs
 from tests.support.cluster import Cluster
 from tests.support.history.cluster_workload import create_expiring_topic, run_round
 from tests.support.history.nemesis import FAULT_KINDS, Fault, Nemesis, open_nemesis, plan_steps
 from tests.support.raw_client import eventually
-from tests.support.seaweedfs import SeaweedFS
 
 LIMITS = {"database_mb": 32, "wal_rows": 100, "partitions": 9, "segments": 100, "objects": 200, "rss_mb": 150}
 """The usage to which the cluster must return after each round, however many there have been."""
 CLEANUP_TIMEOUT_S = 180.0
-
-
-def report(line: str) -> None:
-    print(time.strftime("%H:%M:%S"), line, flush=True)
 
 
 def sample_usage(cluster: Cluster) -> dict[str, int]:
@@ -75,49 +71,42 @@ def soak(nemesis: Nemesis, directory: Path, options: argparse.Namespace) -> None
 
     for number, start in enumerate(range(0, len(steps), options.round_steps), 1):
         round_directory = directory / f"round-{number}"
-        workload = run_round(nemesis, round_directory, pace(start), report)
-        report(f"round {number} has no anomalies: {nemesis.stats.total()} faults so far, {dict(workload.stats)}")
-        report(f"usage: {sample_usage(cluster)}")
+        workload = run_round(nemesis, round_directory, pace(start), log)
+        log(f"round {number} has no anomalies: {nemesis.stats.total()} faults so far, {dict(workload.stats)}")
+        log(f"usage: {sample_usage(cluster)}")
         with cluster.connect() as client:
             response = client.request("delete_topics", 5, topic_names=list(workload.topic_ids), timeout_ms=30_000)
         assert not any(topic.error_code for topic in response.responses), response
-        report(f"usage after deleting the topics: {wait_for_cleanup(cluster)}")
+        log(f"usage after deleting the topics: {wait_for_cleanup(cluster)}")
         shutil.rmtree(round_directory)
     eventually(lambda: not find_orphans(cluster), timeout_s=CLEANUP_TIMEOUT_S, interval_s=2, what="no orphan is left")
     minutes = (time.monotonic() - start_s) / 60
-    report(f"passed: {nemesis.stats.total()} faults in {minutes:.1f} minutes, {dict(nemesis.stats)}")
+    log(f"passed: {nemesis.stats.total()} faults in {minutes:.1f} minutes, {dict(nemesis.stats)}")
 
 
-def main() -> None:
-    """Parse the command line and run the soak test."""
-    parser = argparse.ArgumentParser(description=__doc__)
+def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", type=int, default=500, help="number of faults (default: %(default)s)")
     parser.add_argument("--minutes", type=float, default=0, help="spread the faults over at least this time")
     parser.add_argument("--seed", type=int, default=random.getrandbits(31), help="fixes the faults (default: random)")
     parser.add_argument("--round-steps", type=int, default=12, help="steps per round (default: %(default)s)")
     parser.add_argument("--overlap", type=int, default=5, help="most faults per step (default: %(default)s)")
     parser.add_argument("--kinds", nargs="+", choices=FAULT_KINDS, default=list(FAULT_KINDS), help="default: all")
-    options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    directory = Path(tempfile.mkdtemp(prefix="odradek-soak-cluster-"))
-    report(f"seed {options.seed}, files in {directory}")
-    store = SeaweedFS(directory / "seaweedfs")
-    try:
-        store.start()
-        with open_nemesis(directory, store.new_location()) as nemesis:
-            try:
-                soak(nemesis, directory, options)
-            except Exception as failure:
-                report(f"FAILED, see {directory}: {failure}")
-                postgres = nemesis.cluster.postgres
-                shutil.copy(postgres.directory / "postgres.log", directory)
-                dump = postgres.run("pg_dump", "--data-only", postgres.url(nemesis.cluster.database))
-                (directory / "database.sql").write_text(dump, encoding="utf-8")
-                raise
-    finally:
-        store.stop()
+
+
+def check_history(bench: Bench) -> None:
+    directory = Path(tempfile.mkdtemp(prefix="odradek-soak-cluster-", dir=bench.options.directory))
+    log(f"seed {bench.options.seed}, files in {directory}")
+    with run_seaweedfs(directory) as store, open_nemesis(directory, store.new_location()) as nemesis:
+        try:
+            soak(nemesis, directory, bench.options)
+        except Exception as failure:
+            log(f"FAILED, see {directory}: {failure}")
+            postgres = nemesis.cluster.postgres
+            shutil.copy(postgres.directory / "postgres.log", directory)
+            dump = postgres.run("pg_dump", "--data-only", postgres.url(nemesis.cluster.database))
+            (directory / "database.sql").write_text(dump, encoding="utf-8")
+            raise
     shutil.rmtree(directory)
 
 
-if __name__ == "__main__":
-    main()
+PARTS = {"history": check_history}

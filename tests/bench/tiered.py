@@ -1,10 +1,9 @@
 """Measures tiered storage on a local SeaweedFS: a large verified run, transfer rates, produce latency and startup.
 
 The compared sides take turns, because the speed of the machine drifts. A row shows the medians of both, and the median
-and range of the ratios within each round. Targets are displayed but not enforced.
+and range of the ratios within each round. The volume part passes 10 GiB through the broker.
 """
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -19,10 +18,13 @@ from obstore.store import S3Store
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.remote.topic_catalog import MAX_OBSOLETE_RATIO
 from odradek.storage.remote.metadata import TopicIdPartition
-from tests.bench.kafka import generators, process
-from tests.bench.kafka.generators import LOADGEN, Generator
-from tests.bench.load import MEBIBYTE as MIB
-from tests.bench.load import format_ratio, log, scratch
+from tests.bench.harness import generators, process
+from tests.bench.harness.bench import Bench, take_turns
+from tests.bench.harness.brokers import OdradekBroker
+from tests.bench.harness.generators import LOADGEN, Generator
+from tests.bench.harness.report import log
+from tests.bench.harness.requests import MIB
+from tests.bench.harness.services import run_seaweedfs
 from tests.support import batches, catalog
 from tests.support.admin import set_configs
 from tests.support.broker import BrokerProcess
@@ -30,6 +32,7 @@ from tests.support.raw_client import RawClient, eventually
 from tests.support.seaweedfs import S3Location, SeaweedFS
 from tests.support.tiered import local_base_offsets, tiered_properties
 
+VOLUME_BYTES = 10 * 1024 * MIB
 PARTITIONS = 4
 SEGMENT_BYTES = 64 * MIB
 LOCAL_RETENTION_BYTES = 512 * MIB
@@ -48,34 +51,26 @@ TIMEOUT_S = 300
 TRANSFERS = ("Upload", "Catch-up read", "Catch-up read into one buffer")
 
 
-def format_peak(name: str, broker: BrokerProcess) -> str:
-    return f"| Peak RSS, {name} | {process.peak_megabytes(broker.pid):.0f} MB | | | 200 MB at most |"
+def add_peak(bench: Bench, name: str, broker: BrokerProcess) -> None:
+    bench.add(f"Peak RSS, {name}", "MB", process.peak_megabytes(broker.pid), "<= 200")
 
 
 @contextlib.contextmanager
-def run_server(directory: Path) -> Iterator[SeaweedFS]:
-    """Run a server for one benchmark, because SeaweedFS is slow to free the space of deleted objects."""
-    server = SeaweedFS(directory / "seaweedfs")
-    try:
-        log("starting SeaweedFS")
-        server.start()
+def run_store(bench: Bench) -> Iterator[SeaweedFS]:
+    """Run a server for one part, because SeaweedFS is slow to free the space of deleted objects."""
+    with bench.create_directory() as directory, run_seaweedfs(directory) as server:
         yield server
-    finally:
-        server.stop()
 
 
 @contextlib.contextmanager
-def run_broker(directory: Path, location: S3Location | None) -> Iterator[tuple[BrokerProcess, RawClient]]:
+def run_broker(bench: Bench, location: S3Location | None) -> Iterator[tuple[BrokerProcess, RawClient]]:
     """Run a broker, without tiered storage if there is no location."""
     properties = tiered_properties(location.url if location else "") | {"log.segment.bytes": str(SEGMENT_BYTES)}
     properties["remote.log.index.file.cache.ttl.ms"] = str(CACHE_TTL_S * 1000)
     properties["remote.log.storage.system.enable"] = str(location is not None)
-    with scratch(str(directory)) as home:
-        broker = BrokerProcess(home, properties, environment=location.environment if location else {})
-        with contextlib.closing(broker):
-            broker.start()
-            with RawClient((broker.host, broker.port)) as client:
-                yield broker, client
+    with bench.run_broker(properties, environment=location.environment if location else {}) as (broker, client):
+        yield broker, client
+        broker.stop()
         assert not broker.logged_errors(), broker.logged_errors()
 
 
@@ -94,13 +89,13 @@ def wait_until(condition: Callable[[], bool]) -> None:
     eventually(condition, timeout_s=TIMEOUT_S)
 
 
-def run_volume(directory: Path, arguments: argparse.Namespace) -> Iterator[str]:
+def run_volume(bench: Bench) -> None:
     """Pass records through local retention, and compare everything that franz-go reads back."""
-    total_bytes = int(arguments.gib * 1024 * MIB)
+    total_bytes = bench.scaled(VOLUME_BYTES)
     step_bytes = min(128 * MIB, total_bytes)
     steps, step_records = -(-total_bytes // step_bytes), step_bytes // RECORD_BYTES // PARTITIONS
     retention_bytes = min(LOCAL_RETENTION_BYTES, total_bytes // 4)
-    with run_server(directory) as server, run_broker(directory, location := server.new_location()) as (broker, client):
+    with run_store(bench) as server, run_broker(bench, location := server.new_location()) as (broker, client):
 
         def log_progress(step: int, message: str) -> None:
             if step % -(-steps // 10) == 0:
@@ -122,14 +117,16 @@ def run_volume(directory: Path, arguments: argparse.Namespace) -> Iterator[str]:
                 records = consumer.call(step * step_records * PARTITIONS)["records"]
                 log_progress(step, f"verified {records:,} records")
         assert records == steps * step_records * PARTITIONS
-        rates = (steps * step_bytes / 1e6 / seconds for seconds in (write_s, time.monotonic() - start))
-        remote_bytes = sum(entry["size"] for entry in location.connect().list().collect())
-        yield (
-            f"| {steps * step_bytes / 1024 / MIB:.1f} GiB through {retention_bytes // MIB} MiB of local retention "
-            f"| {records:,} records verified; {remote_bytes / 1024 / MIB:.1f} GiB remote, at most "
-            f"{peak_local_bytes // MIB} MiB local; " + "{:.0f} MB/s in, {:.0f} MB/s out | | | |".format(*rates)
+        size, read_s = steps * step_bytes, time.monotonic() - start
+        name = f"{size / 1024 / MIB:.1f} GiB through {retention_bytes // MIB} MiB of local retention"
+        bench.add(f"{name}: verified", "records", records)
+        bench.add(
+            f"{name}: remote", "GiB", sum(item["size"] for item in location.connect().list().collect()) / 1024 / MIB
         )
-        yield format_peak("during that run", broker)
+        bench.add(f"{name}: peak local size", "MiB", peak_local_bytes / MIB)
+        bench.add(f"{name}: in", "MB/s", size / 1e6 / write_s)
+        bench.add(f"{name}: out", "MB/s", size / 1e6 / read_s)
+        add_peak(bench, "during that run", broker)
 
 
 def measure_bare(store: S3Store, files: Mapping[int, Sequence[Path]], *, is_upload: bool) -> float:
@@ -164,7 +161,7 @@ def measure_transfers(
     sealed_mb = sum(path.stat().st_size for paths in files.values() for path in paths) / 1e6
     ends = [local_base_offsets(broker, topic, partition)[-1] for partition in files]
 
-    def take_turns(measure_broker: Callable[[], float], *, is_upload: bool) -> tuple[float, float]:
+    def compare(measure_broker: Callable[[], float], *, is_upload: bool) -> tuple[float, float]:
         sides = [measure_broker, lambda: sealed_mb / measure_bare(bare, files, is_upload=is_upload)]
         rates = {}
         for side in reversed(sides) if is_bare_first else sides:
@@ -185,81 +182,72 @@ def measure_transfers(
             report = consumer.call(min(ends))
         return report["bytes"] / 1e6 / report["seconds"]
 
-    uploads = take_turns(upload, is_upload=True)
+    uploads = compare(upload, is_upload=True)
     set_configs(client, topic, local_retention_bytes="1")
     wait_until(lambda: [local_base_offsets(broker, topic, partition)[0] for partition in files] == ends)
-    reads = take_turns(lambda: read(reuse_buffer=False), is_upload=False)
+    reads = compare(lambda: read(reuse_buffer=False), is_upload=False)
     time.sleep(CACHE_TTL_S + 1.5)  # until the chunks have expired; the read indexes stay cached
-    return [uploads, reads, take_turns(lambda: read(reuse_buffer=True), is_upload=False)]
+    return [uploads, reads, compare(lambda: read(reuse_buffer=True), is_upload=False)]
 
 
-def run_transfers(directory: Path, arguments: argparse.Namespace) -> Iterator[str]:
+def run_transfers(bench: Bench) -> None:
     """Compare the upload of a backlog, and a consumer that catches up, with bare obstore."""
-    size = int(min(512 * MIB, arguments.gib * 256 * MIB))
+    size = min(512 * MIB, bench.scaled(VOLUME_BYTES) // 4)
     with (
-        run_server(directory) as server,
+        run_store(bench) as server,
         generators.start([LOADGEN, "relay"], broker=server.endpoint.removeprefix("http://")) as relay,
     ):
         for latency_ms in LATENCIES_MS:
             endpoint = f"http://127.0.0.1:{relay.call(latency_ms)['port']}" if latency_ms else server.endpoint
             ours, bare = (server.new_location()._replace(endpoint=endpoint) for _ in range(2))
-            rounds = []
-            with run_broker(directory, ours) as (broker, client):
-                for number in range(arguments.rounds):
-                    rounds.append(
-                        measure_transfers(
-                            broker, client, bare.connect(), f"round{number}", size, is_bare_first=number % 2 == 0
-                        )
-                    )
-                    rates = ", ".join("{:.0f} : {:.0f} MB/s".format(*pair) for pair in rounds[-1])
-                    log(f"{latency_ms} ms latency: {rates}")
-                for name, pairs in zip(TRANSFERS, zip(*rounds, strict=True), strict=True):
-                    yield format_ratio(f"{name} : bare obstore, {latency_ms} ms latency", "MB/s", pairs, "0.8 at least")
-                yield format_peak(f"{latency_ms} ms latency", broker)
+            with run_broker(bench, ours) as (broker, client):
+                for number in range(bench.rounds):
+                    topic, is_bare_first = f"round{number}", number % 2 == 0
+                    rates = measure_transfers(broker, client, bare.connect(), topic, size, is_bare_first=is_bare_first)
+                    for name, (our_rate, bare_rate) in zip(TRANSFERS, rates, strict=True):
+                        name = f"{name} : bare obstore, {latency_ms} ms latency"
+                        bench.add(name, "MB/s", our_rate, "ratio >= 0.8", reference=bare_rate)
+                add_peak(bench, f"{latency_ms} ms latency", broker)
 
 
-def measure_p99_ms(broker: BrokerProcess, producer: Generator) -> float:
-    """Time single-record requests while another producer writes at a fixed rate."""
+def measure_p99_ms(broker: BrokerProcess, producer: Generator, count: int) -> float:
+    """Time single-record requests while another producer writes `count` MiB at a fixed rate."""
     with start_generator("probe", broker, "probe") as probe:
         probe.call(1)
         start = time.monotonic()
-        for number in range(PROBE_S * BACKGROUND_BYTES_PER_S // MIB):
+        for number in range(count):
             time.sleep(max(0.0, start + number * MIB / BACKGROUND_BYTES_PER_S - time.monotonic()))
             producer.call(MIB // RECORD_BYTES)
-        return probe.call(0)["p99"]
+        p99_ms = probe.call(0)["p99"]
+    wait_until(lambda: len(local_base_offsets(broker, "background")) == 1)
+    os.sync()
+    return p99_ms
 
 
-def run_latency(directory: Path, arguments: argparse.Namespace) -> Iterator[str]:
+def run_latency(bench: Bench) -> None:
     """Compare produce latency while sealed segments are uploaded with that while they are only deleted."""
-    with run_server(directory) as server, contextlib.ExitStack() as stack:
+    with run_store(bench) as server, contextlib.ExitStack() as stack:
         sides = []
         for location, configs in (
             (server.new_location(), {"remote_storage_enable": "true", "local_retention_bytes": "1"}),
             (None, {"retention_bytes": "1"}),
         ):
-            broker, client = stack.enter_context(run_broker(directory, location))
+            broker, client = stack.enter_context(run_broker(bench, location))
             for topic in ("background", "probe"):
                 client.create_topic(topic, **configs)
             sides.append((broker, stack.enter_context(start_generator("fill", broker, "background", partitions=1))))
-        pairs = []
-        for _ in range(arguments.rounds):
-            samples = []
-            for broker, producer in sides:
-                samples.append(measure_p99_ms(broker, producer))
-                wait_until(lambda broker=broker: len(local_base_offsets(broker, "background")) == 1)
-                os.sync()
-            pairs.append((samples[0], samples[1]))
-            log("produce p99: {:.1f} : {:.1f} ms".format(*samples))
-        name = f"Produce p99 beside {BACKGROUND_BYTES_PER_S // MIB} MiB/s : without tiered storage"
-        yield format_ratio(name, "ms", pairs, "2 at most")
+        count = bench.scaled(PROBE_S * BACKGROUND_BYTES_PER_S // MIB)
+        ours, theirs = take_turns(sides, bench.rounds, lambda side: measure_p99_ms(*side, count))
+    name = f"Produce p99 beside {BACKGROUND_BYTES_PER_S // MIB} MiB/s : without tiered storage"
+    bench.add(name, "ms", ours, "ratio <= 2", reference=theirs)
 
 
 def prepare_catalog(home: Path, segments: int) -> BrokerProcess:
     """Return a stopped broker whose catalog lists segments that end where its local logs begin."""
-    broker = BrokerProcess(home, tiered_properties(home / "store"))
+    broker = OdradekBroker(home, tiered_properties(home / "store"))
     with contextlib.closing(broker):
         broker.start()
-        with RawClient((broker.host, broker.port)) as client:
+        with broker.connect() as client:
             client.create_topic(REMOTE_LOG_METADATA)
             topic_id = client.create_topic("t", CATALOG_PARTITIONS, remote_storage_enable="true")
     if segments:
@@ -279,45 +267,25 @@ def prepare_catalog(home: Path, segments: int) -> BrokerProcess:
     return broker
 
 
-def run_startup(directory: Path, arguments: argparse.Namespace) -> Iterator[str]:
+def run_startup(bench: Bench) -> None:
     """Compare startup with a large catalog and with an empty one."""
     log("generating the catalog")
-    brokers = [prepare_catalog(directory / str(segments), segments) for segments in (CATALOG_SEGMENTS, 0)]
-    seconds: list[list[float]] = [[], []]
-    for _ in range(arguments.rounds):
-        for broker, samples in zip(brokers, seconds, strict=True):
-            with contextlib.closing(broker):
-                start = time.monotonic()
-                broker.start()
-                samples.append(time.monotonic() - start)
-                if broker is brokers[0]:
-                    peak = format_peak("with that catalog", broker)
-    full, empty = map(median, seconds)
-    name = f"Startup with {CATALOG_SEGMENTS:,} remote segments : none"
-    yield f"| {name} | {full:.2f} s | {empty:.2f} s | {full - empty:+.2f} s | +2 s at most |"
-    yield peak
+    segments = bench.scaled(CATALOG_SEGMENTS)
+    brokers = [prepare_catalog(bench.directory / f"catalog-{count}", count) for count in (segments, 0)]
+
+    def measure(broker: BrokerProcess) -> float:
+        with contextlib.closing(broker):
+            start = time.monotonic()
+            broker.start()
+            seconds = time.monotonic() - start
+            if broker is brokers[0]:
+                add_peak(bench, f"{segments:,} remote segments", broker)
+        return seconds
+
+    full, empty = take_turns(brokers, bench.rounds, measure)
+    name = f"Startup with {segments:,} remote segments"
+    bench.add(f"{name} : none", "s", full, reference=empty)
+    bench.add(f"{name}, difference of the medians", "s", median(full) - median(empty), "<= 2")
 
 
-BENCHMARKS = {"volume": run_volume, "transfers": run_transfers, "latency": run_latency, "startup": run_startup}
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=BENCHMARKS, default=list(BENCHMARKS))
-    parser.add_argument("--gib", type=float, default=10, help="size of the verified run; below 2, rounds shrink too")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--directory", help="needs --gib and 2 GiB of space, at least 8 GiB (default: temporary)")
-    arguments = parser.parse_args()
-    rows = []
-    try:
-        for name in arguments.only:
-            with scratch(arguments.directory) as directory:
-                rows += BENCHMARKS[name](directory, arguments)
-    finally:
-        print(
-            "| Measurement | Result | Reference | Ratio (range) | Target |\n|---|---:|---:|---:|---|", *rows, sep="\n"
-        )
-
-
-if __name__ == "__main__":
-    main()
+PARTS = {"volume": run_volume, "transfers": run_transfers, "latency": run_latency, "startup": run_startup}

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench.harness.brokers import SIDES
 from tests.bench.kafka import results
-from tests.bench.kafka.brokers import SIDES
 from tests.support.broker import ROOT
 
 pytestmark = pytest.mark.jvm
@@ -18,7 +18,7 @@ def test_benchmark_measures_both_brokers_and_cleans_up(tmp_path: Path) -> None:
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     quick_options = ["--rounds", "1", "--scale", "0.01", "--no-warm-up", "--only", "produce-10k"]
-    command = [sys.executable, "-m", "tests.bench.kafka", *quick_options]
+    command = [sys.executable, "-m", "tests.bench", "kafka", *quick_options]
     path_options = [
         "--directory",
         str(scratch),

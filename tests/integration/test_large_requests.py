@@ -1,4 +1,4 @@
-"""Requests at and above the limits on elements and response size. tests/bench/isolation.py measures their impact."""
+"""Requests at and above the limits on elements and response size. tests/bench/isolation/ measures their impact."""
 
 import socket
 import struct

@@ -9,9 +9,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
+from tests.bench.harness.brokers import KAFKA, ODRADEK
+from tests.bench.harness.report import format_number
 from tests.bench.kafka import targets, traffic
-from tests.bench.kafka.brokers import KAFKA, ODRADEK
-from tests.bench.kafka.render import PARITY_TOLERANCE, format_number
+from tests.bench.kafka.render import PARITY_TOLERANCE
 from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, TRAFFIC_METRICS, Row
 

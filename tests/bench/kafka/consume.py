@@ -4,6 +4,7 @@ import os
 import time
 from pathlib import Path
 
+from tests.bench.harness import process
 from tests.bench.kafka import produce
 from tests.bench.kafka.session import Session
 from tests.support.raw_client import eventually
@@ -77,3 +78,12 @@ def groups(session: Session, name: str) -> None:
     seconds = time.perf_counter() - started
     session.add_sample(name, GROUPS * count / seconds)
     session.add_cpu_sample(name, session.cpu_seconds() - before, GROUPS * count)
+
+
+def memory(session: Session, name: str) -> None:
+    """Record current and peak RSS in megabytes after the produce and consume workloads."""
+    for topic in SOURCE_TOPICS.values():
+        if topic not in session.record_counts_by_topic:
+            raise RuntimeError(f"requires workload {topic}; add it to --only")
+    session.add_sample(name, process.resident_megabytes(session.broker.pid))
+    session.add_sample(f"{name}-peak", process.peak_megabytes(session.broker.pid))

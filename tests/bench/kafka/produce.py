@@ -8,6 +8,7 @@ from tests.bench.kafka.session import Session
 LARGE_BATCHES = {"batch.size": "65536", "linger.ms": "5", "acks": "all"}
 UNMEASURED_RECORD_FRACTION = 0.15
 WARM_UP_RUN_SCALE = 0.7
+RATE_PER_S, RATE_COUNT, RATE_WARM_UP, RATE_PARTITIONS = 5_000, 30_000, 5_000, 12
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ def ensure_filled(session: Session, name: str) -> int:
 
 def _measure(session: Session, name: str) -> int:
     workload = WORKLOADS[name]
-    count = session.scaled(workload.count)
+    count = session.bench.scaled(workload.count)
     session.client.create_topic(name, workload.partitions)
     before = session.cpu_seconds()
     produced = session.tools.produce(
@@ -78,8 +79,30 @@ def warm_up(session: Session) -> None:
     for number, name in enumerate(("produce-1k", "produce-1k-16k-batches", "produce-100b", "produce-100b-lz4")):
         workload = WORKLOADS[name]
         topic = f"warm-up-{number}"
-        count = session.scaled(int(workload.count * WARM_UP_RUN_SCALE))
+        count = session.bench.scaled(int(workload.count * WARM_UP_RUN_SCALE))
         session.client.create_topic(topic, workload.partitions)
         session.tools.produce(topic, count=count, record_size=workload.record_size, properties=workload.properties)
         session.tools.consume(topic, count=count, group=topic)
         session.client.delete_topic(topic)
+
+
+def run_fixed_rate(session: Session, name: str) -> None:
+    """Record the mean, p50 and p99 latency at a fixed rate. The tool reports percentiles in whole milliseconds."""
+    count = session.bench.scaled(RATE_COUNT)
+    session.client.create_topic(name, RATE_PARTITIONS)
+    before = session.cpu_seconds()
+    produced = session.tools.produce(
+        name,
+        count=count,
+        record_size=1024,
+        warm_up=min(RATE_WARM_UP, count // 3),
+        per_second=RATE_PER_S,
+        properties={"acks": "all", "linger.ms": "0"},
+    )
+    cpu_used = session.cpu_seconds() - before
+    session.check_record_count(name, RATE_PARTITIONS, count)
+    session.add_sample(f"{name}-mean", produced.mean_ms)
+    session.add_sample(f"{name}-p50", produced.p50_ms)
+    session.add_sample(f"{name}-p99", produced.p99_ms)
+    session.add_cpu_sample(f"{name}-mean", cpu_used, count)
+    session.client.delete_topic(name)

@@ -1,15 +1,12 @@
 """Pre-encoded requests and minimal response parsing for the raw socket workloads."""
 
 import struct
-import time
 
-from tests.bench.members import frame
+from tests.bench.harness.requests import FETCH_VERSION, frame, now_ms
 from tests.support import batches
 from tests.support.batches import Record
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.raw_client import fetch_row, fetch_values
 
-PRODUCE_VERSION = 9
-FETCH_VERSION = 11
 RECORD_BYTES = 100
 _OFFSET_PLACEHOLDER = 0x1122334455667788
 _EPOCH_PLACEHOLDER = 0x11223344
@@ -17,18 +14,9 @@ _SESSION_ID_POSITION = 4 + 4 + 2
 """In a Fetch response, the session id follows the correlation id, throttle time and error code."""
 
 
-def produce_frame(topic: str, partition: int = 0) -> bytes:
-    """Build a request with one record of 100 B and acks=all."""
-    batch = batches.build([Record(b"x" * RECORD_BYTES, timestamp=int(time.time() * 1000))])
-    return frame("produce", PRODUCE_VERSION, **produce_values(topic, {partition: batch}, acks=-1))
-
-
-def produce_response_size(client: RawClient, request: bytes) -> int:
-    """Send a request, check that it succeeds, and return the response size including its prefix."""
-    client.socket.sendall(request)
-    response = client.receive_frame()
-    check_produced(response)
-    return len(response) + 4
+def build_batch() -> bytes:
+    """Build the batch of the single-record requests, which are sent with acks=all."""
+    return batches.build([Record(b"x" * RECORD_BYTES, timestamp=now_ms())])
 
 
 def check_produced(response: bytes) -> None:

@@ -5,8 +5,9 @@ import math
 from collections.abc import Iterable
 from pathlib import Path
 
+from tests.bench.harness.brokers import ODRADEK, SIDES
+from tests.bench.harness.report import format_number, format_samples, format_table_row
 from tests.bench.kafka import targets, traffic
-from tests.bench.kafka.brokers import ODRADEK, SIDES
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC, TRAFFIC_METRICS, Row, Section
 
@@ -33,15 +34,6 @@ USAGE_COLUMNS = {
 
 PARITY_TOLERANCE = 0.05
 """Without a goal, a ratio within this distance of 1 is reported as even."""
-
-
-def format_number(value: float | None) -> str:
-    """Format a value with about three significant digits, keeping all integer digits."""
-    if value is None:
-        return "-"
-    if abs(value) >= 100:
-        return f"{value:,.0f}"
-    return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}" if abs(value) >= 0.1 else f"{value:.3f}"
 
 
 def ratio_text(value: float | None) -> str:
@@ -92,10 +84,7 @@ def cells(row: Row, results: Results) -> list[str]:
 
 
 def _with_spread(measured: Measurement, side: str) -> str:
-    spread = measured.spread(side)
-    if spread is None:
-        return "-"
-    return f"{format_number(measured.median(side))} ({format_number(spread[0])}-{format_number(spread[1])})"
+    return format_samples(measured.samples.get(side, []))
 
 
 def section_lines(section: Section, results: Results) -> list[str]:
@@ -104,8 +93,8 @@ def section_lines(section: Section, results: Results) -> list[str]:
     cpu_headings = ("Odradek CPU", f"{other} CPU", "CPU ratio")
     headings = ("Workload", "Unit", "Odradek", other, "Ratio", "Result", *cpu_headings)
     rulers = ("---", "---", "---:", "---:", "---:", "---", "---:", "---:", "---:")
-    rows = (_line(cells(_without_target(row), results)) for row in section.rows)
-    return [f"### {section.title}", "", _line(headings), _line(rulers), *rows, ""]
+    rows = (format_table_row(cells(_without_target(row), results)) for row in section.rows)
+    return [f"### {section.title}", "", format_table_row(headings), format_table_row(rulers), *rows, ""]
 
 
 def target_verdict(outcome: targets.Outcome) -> str:
@@ -185,11 +174,14 @@ def _medians(results: Results, key: str) -> str:
 
 
 def _table_lines(title: str, headings: list[str], rows: list[list[str]]) -> list[str]:
-    return [f"### {title}", "", _line(headings), _line(["---"] * len(headings)), *map(_line, rows), ""]
-
-
-def _line(texts: Iterable[str]) -> str:
-    return f"| {' | '.join(texts)} |"
+    return [
+        f"### {title}",
+        "",
+        format_table_row(headings),
+        format_table_row(["---"] * len(headings)),
+        *map(format_table_row, rows),
+        "",
+    ]
 
 
 def table(results: Results) -> str:

@@ -30,11 +30,6 @@ class Measurement:
         samples = self.samples.get(side)
         return statistics.median(samples) if samples else None
 
-    def spread(self, side: str) -> tuple[float, float] | None:
-        """Return the minimum and maximum of a broker's samples, or None."""
-        samples = self.samples.get(side)
-        return (min(samples), max(samples)) if samples else None
-
     @property
     def rounds(self) -> int:
         """The smallest sample count of any side."""

@@ -2,8 +2,8 @@
 
 import dataclasses
 
+from tests.bench.harness.brokers import BASELINE, KAFKA
 from tests.bench.kafka import traffic
-from tests.bench.kafka.brokers import BASELINE, KAFKA
 from tests.bench.kafka.results import CPU_KEY_SUFFIX
 
 

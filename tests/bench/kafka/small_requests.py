@@ -3,15 +3,16 @@
 The generator sends pre-encoded frames and only counts response bytes, to minimize its own CPU use.
 """
 
+import contextlib
 import select
 import socket
 import time
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from tests.bench.kafka.raw_clients import produce_frame, produce_response_size
+from tests.bench.harness import process, requests
+from tests.bench.harness.requests import Request
+from tests.bench.kafka.raw_clients import build_batch
 from tests.bench.kafka.session import Session
-from tests.bench.load import connect
 
 BROKER_WARM_UP_S = 4.0
 WARM_UP_S = 0.7
@@ -21,55 +22,71 @@ RATE_CONNECTIONS = 10
 RATE_S = 6.0
 RATE_WARM_UP_S = 1.0
 IN_FLIGHT = {"one-in-flight-1": 1, "one-in-flight-64": 64}
+IDLE_CONNECTIONS = 5_000
+IDLE_MEASURE_S = 1.5
+CONNECT_BATCH_SIZE = 25
+"""Smaller than the listen backlog, to avoid connection retries by the kernel."""
 _RECEIVE_BYTES = 4096
+
+
+@contextlib.contextmanager
+def _open_load(session: Session, topic: str, count: int) -> Iterator[tuple[list[socket.socket], Request]]:
+    """Yield connections and a request to a temporary topic, which then has one record."""
+    session.client.create_topic(topic)
+    request = requests.produce(session.client, topic, {0: build_batch()}, acks=-1)
+    with requests.open_sockets(session.client.address, count) as connections:
+        yield connections, request
+    session.client.delete_topic(topic)
 
 
 def warm_up(session: Session) -> None:
     """Warm up the JIT for small requests, which takes tens of thousands of them."""
-    topic = "warm-up-small"
-    session.client.create_topic(topic)
-    request = produce_frame(topic)
-    response_size = produce_response_size(session.client, request)
-    connections = [connect(session.address) for _ in range(max(IN_FLIGHT.values()))]
-    try:
-        run_multiple_connections(connections, request, response_size, BROKER_WARM_UP_S * session.scale)
-    finally:
-        for connection in connections:
-            connection.close()
-    session.client.delete_topic(topic)
+    with _open_load(session, "warm-up-small", max(IN_FLIGHT.values())) as (connections, request):
+        run_multiple_connections(connections, request, BROKER_WARM_UP_S * session.bench.scale)
 
 
 def one_in_flight(session: Session, name: str) -> None:
     """Record the request rate with one request in flight per connection."""
-    count = IN_FLIGHT[name]
-    session.client.create_topic(name)
-    request = produce_frame(name)
-    response_size = produce_response_size(session.client, request)
-    connections = [connect(session.address) for _ in range(count)]
-    try:
-        load = run_single_connection if count == 1 else run_multiple_connections
-        sent = 1 + load(connections, request, response_size, WARM_UP_S)[0]
+    _measure_closed_loop(session, name, IN_FLIGHT[name], MEASURE_S)
+
+
+def _measure_closed_loop(session: Session, name: str, count: int, duration_s: float) -> None:
+    load = run_single_connection if count == 1 else run_multiple_connections
+    with _open_load(session, name, count) as (connections, request):
+        sent = 1 + load(connections, request, WARM_UP_S)[0]
         before = session.cpu_seconds()
-        done, seconds = load(connections, request, response_size, max(MEASURE_S * session.scale, 0.2))
-        cpu_used = session.cpu_seconds() - before
-    finally:
-        for connection in connections:
-            connection.close()
-    session.check_record_count(name, 1, sent + done)
-    session.add_sample(name, done / seconds)
-    session.add_cpu_sample(name, cpu_used, done)
-    session.client.delete_topic(name)
+        done, seconds = load(connections, request, max(duration_s * session.bench.scale, 0.2))
+        session.add_cpu_sample(name, session.cpu_seconds() - before, done)
+        session.add_sample(name, done / seconds)
+        session.check_record_count(name, 1, sent + done)
+
+
+def idle_connections(session: Session, name: str) -> None:
+    """Record kilobytes per idle connection, and the request rate of one active connection next to them."""
+    count, request = session.bench.scaled(IDLE_CONNECTIONS), requests.frame("api_versions", 0)
+    before = process.resident_megabytes(session.broker.pid)
+    with contextlib.ExitStack() as stack:
+        for first in range(0, count, CONNECT_BATCH_SIZE):
+            idle = [
+                stack.enter_context(session.broker.connect()) for _ in range(min(CONNECT_BATCH_SIZE, count - first))
+            ]
+            for client in idle:
+                client.socket.sendall(request)
+            for client in idle:
+                client.receive_frame()
+        session.add_sample(f"{name}-memory", (process.resident_megabytes(session.broker.pid) - before) * 1e3 / count)
+        _measure_closed_loop(session, f"{name}-requests", 1, IDLE_MEASURE_S)
 
 
 def run_single_connection(
-    connections: Sequence[socket.socket], request: bytes, response_size: int, duration_s: float
+    connections: Sequence[socket.socket], request: Request, duration_s: float
 ) -> tuple[int, float]:
     """Run a closed loop on one connection and return (completed requests, seconds)."""
-    [connection] = connections
+    [connection], (frame, response_size) = connections, request
     start_time = time.perf_counter()
     done = 0
     while done & 15 or time.perf_counter() - start_time < duration_s:
-        connection.sendall(request)
+        connection.sendall(frame)
         missing = response_size
         while missing:
             received_count = len(connection.recv(missing))
@@ -81,9 +98,10 @@ def run_single_connection(
 
 
 def run_multiple_connections(
-    connections: Sequence[socket.socket], request: bytes, response_size: int, duration_s: float
+    connections: Sequence[socket.socket], request: Request, duration_s: float
 ) -> tuple[int, float]:
     """Run a closed loop on each connection and return (completed requests, seconds)."""
+    frame, response_size = request
     by_descriptor = {connection.fileno(): connection for connection in connections}
     missing = dict.fromkeys(by_descriptor, response_size)
     poll = select.epoll()
@@ -91,7 +109,7 @@ def run_multiple_connections(
         poll.register(descriptor, select.EPOLLIN)
     start_time = time.perf_counter()
     for connection in connections:
-        connection.sendall(request)
+        connection.sendall(frame)
     done, open_count = 0, len(connections)
     while open_count:
         is_running = time.perf_counter() - start_time < duration_s
@@ -105,7 +123,7 @@ def run_multiple_connections(
                 done += 1
                 missing[descriptor] = response_size
                 if is_running:
-                    connection.send(request)
+                    connection.send(frame)
                 else:
                     open_count -= 1
     seconds = time.perf_counter() - start_time
@@ -115,58 +133,13 @@ def run_multiple_connections(
 
 def fixed_rate(session: Session, name: str) -> None:
     """Send 5,000 requests per second open-loop, and record p50 and p99 from the scheduled send times."""
-    session.client.create_topic(name)
-    request = produce_frame(name)
-    response_size = produce_response_size(session.client, request)
-    connections = [connect(session.address) for _ in range(RATE_CONNECTIONS)]
-    try:
-        warmed = len(send_at_fixed_rate(connections, request, response_size, RATE_WARM_UP_S))
+    with _open_load(session, name, RATE_CONNECTIONS) as (connections, request):
+
+        def send(seconds: float) -> list[float]:
+            return requests.send_at_fixed_rate(connections, request, RATE_PER_S, lambda n: n >= RATE_PER_S * seconds)
+
+        warmed = len(send(RATE_WARM_UP_S))
         before = session.cpu_seconds()
-        latencies = sorted(send_at_fixed_rate(connections, request, response_size, max(RATE_S * session.scale, 0.2)))
-        cpu_used = session.cpu_seconds() - before
-    finally:
-        for connection in connections:
-            connection.close()
-    session.check_record_count(name, 1, 1 + warmed + len(latencies))
-    session.add_sample(f"{name}-p50", latencies[len(latencies) // 2] * 1e3)
-    session.add_sample(f"{name}-p99", latencies[len(latencies) * 99 // 100] * 1e3)
-    session.add_cpu_sample(f"{name}-p50", cpu_used, len(latencies))
-    session.client.delete_topic(name)
-
-
-def send_at_fixed_rate(
-    connections: Sequence[socket.socket], request: bytes, response_size: int, duration_s: float
-) -> list[float]:
-    """Send round-robin at a fixed rate and return latencies in seconds from the scheduled send times.
-
-    Busy-waits, because kernel timers are coarser than the latencies being measured.
-    """
-    poll = select.epoll()
-    due: dict[int, deque[float]] = {}
-    received: dict[int, int] = {}
-    by_descriptor = {connection.fileno(): connection for connection in connections}
-    for descriptor in by_descriptor:
-        poll.register(descriptor, select.EPOLLIN)
-        due[descriptor], received[descriptor] = deque(), 0
-    order = list(by_descriptor)
-    latencies: list[float] = []
-    count = int(RATE_PER_S * duration_s)
-    start_time = time.perf_counter()
-    sent = 0
-    while len(latencies) < count:
-        while sent < count and time.perf_counter() >= (next_s := start_time + sent / RATE_PER_S):
-            descriptor = order[sent % len(order)]
-            due[descriptor].append(next_s)
-            by_descriptor[descriptor].sendall(request)
-            sent += 1
-        for descriptor, _ in poll.poll(0):
-            received_count = len(by_descriptor[descriptor].recv(_RECEIVE_BYTES))
-            if not received_count:
-                raise ConnectionError("connection closed under load")
-            now = time.perf_counter()
-            received[descriptor] += received_count
-            while received[descriptor] >= response_size:
-                received[descriptor] -= response_size
-                latencies.append(now - due[descriptor].popleft())
-    poll.close()
-    return latencies
+        latencies_ms = send(max(RATE_S * session.bench.scale, 0.2))
+        session.add_latency_samples(name, latencies_ms, session.cpu_seconds() - before)
+        session.check_record_count(name, 1, 1 + warmed + len(latencies_ms))

@@ -2,8 +2,9 @@
 
 import time
 
-from tests.bench.connection_pool import ConnectionPool, open_pool
-from tests.bench.kafka.raw_clients import TailReader, check_produced, produce_frame
+from tests.bench.harness.connection_pool import ConnectionPool, open_pool
+from tests.bench.harness.requests import produce_frame
+from tests.bench.kafka.raw_clients import TailReader, build_batch, check_produced
 from tests.bench.kafka.session import Session
 
 CONSUMERS = 50
@@ -17,25 +18,21 @@ MAX_WAIT_MS = 500
 def run(session: Session, name: str) -> None:
     """Record p50 and p99 across all deliveries, and the broker's CPU time per million deliveries."""
     session.client.create_topic(name)
-    with open_pool(session.address, CONSUMERS + 1) as pool:
+    with open_pool(session.client.address, CONSUMERS + 1) as pool:
         readers = [TailReader(name, 0, MAX_WAIT_MS) for _ in range(CONSUMERS)]
         for index, reader in enumerate(readers):
             pool.send(index, reader.next_request())
         _deliver(pool, readers, name, WARM_UP_RECORDS)
         before = session.cpu_seconds()
-        records = session.scaled(RECORDS)
-        latencies = sorted(_deliver(pool, readers, name, records))
-        cpu_used = session.cpu_seconds() - before
-    session.add_sample(f"{name}-p50", latencies[len(latencies) // 2] * 1e3)
-    session.add_sample(f"{name}-p99", latencies[len(latencies) * 99 // 100] * 1e3)
-    session.add_cpu_sample(f"{name}-p50", cpu_used, len(latencies))
+        records = session.bench.scaled(RECORDS)
+        session.add_latency_samples(name, _deliver(pool, readers, name, records), session.cpu_seconds() - before)
     session.client.delete_topic(name)
 
 
 def _deliver(pool: ConnectionPool, readers: list[TailReader], topic: str, count: int) -> list[float]:
-    """Produce `count` records on a schedule and return every delivery's latency in seconds."""
+    """Produce `count` records on a schedule and return every delivery's latency in milliseconds."""
     producer = len(readers)
-    request = produce_frame(topic)
+    request = produce_frame(topic, {0: build_batch()}, acks=-1)
     first_offset = readers[0].offset
     due: list[float] = []
     latencies: list[float] = []
@@ -53,7 +50,7 @@ def _deliver(pool: ConnectionPool, readers: list[TailReader], topic: str, count:
             before = reader.offset - first_offset
             received_count = reader.handle_response(response)
             now = time.perf_counter()
-            latencies += [now - due[before + item] for item in range(received_count)]
+            latencies += [1000 * (now - due[before + item]) for item in range(received_count)]
             pool.send(index, reader.next_request())
         if now - start_time > count * INTERVAL_S + 60:
             raise RuntimeError("records did not arrive")

@@ -4,8 +4,9 @@ import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
 
-from tests.bench.kafka import saturation, traffic
-from tests.bench.kafka.brokers import KAFKA, ODRADEK, SIDES
+from tests.bench.harness import saturation
+from tests.bench.harness.brokers import KAFKA, ODRADEK, SIDES
+from tests.bench.kafka import traffic
 from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC_METRICS, Row
 

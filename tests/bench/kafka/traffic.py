@@ -8,22 +8,20 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from tests.bench.kafka import generators, partitions, process, saturation
-from tests.bench.kafka.brokers import KAFKA
-from tests.bench.kafka.generators import LOADGEN, RDKAFKA, RECORDS, Generator
+from tests.bench.harness import generators, process, saturation
+from tests.bench.harness.brokers import KAFKA
+from tests.bench.harness.generators import LOADGEN, RDKAFKA, RECORDS, Generator
+from tests.bench.harness.requests import MIB, count_records
+from tests.bench.kafka import partitions
 from tests.bench.kafka.results import Results
-from tests.bench.kafka.session import Session, records_in
-from tests.bench.load import MEBIBYTE
+from tests.bench.kafka.session import Session
 from tests.support.raw_client import eventually
 
 FRANZ_GO, LIBRDKAFKA = "franz-go", "librdkafka"
-PROPERTIES = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms": "100"}
-"""Remove deleted topics immediately instead of during a later measurement."""
 MEASURE_S = 1.5
 LEAD_IN_S = 0.3
 LEAD_IN_RECORDS_PER_PARTITION = 50
 """Enough for a first index entry, so that a run does not include the creation of index files."""
-MAX_JIT_CORES = 0.1
 TRANSACTION_RECORDS = 20_000
 """Enough for every transaction to write to all 12 partitions, which makes the number of markers predictable."""
 FLUSH_BATCH_BYTES = 16_384
@@ -31,7 +29,7 @@ FLUSH_BATCH_BYTES = 16_384
 FLUSH_IN_FLIGHT = 5
 REPLAY_CONNECTIONS = 4
 """Kafka handles one request per connection at a time, so it needs several connections to use several cores."""
-REPLAY_BYTES = 16 * MEBIBYTE
+REPLAY_BYTES = 16 * MIB
 RETAINED_PARTITIONS = 5_000
 """A topic of this size is slow to create and delete, so its workloads share it and run last."""
 QUIET_TOPIC = "quiet"
@@ -103,7 +101,7 @@ WORKLOADS = {
 
 def warm_up(session: Session, names: Iterable[str]) -> None:
     """Exercise the clients, codecs and APIs of the given workloads. Kafka gets more time for its JIT compiler."""
-    seconds = (30.0 if session.side == KAFKA else 3.0) * min(session.scale, 1.0)
+    seconds = (30.0 if session.side == KAFKA else 3.0) * min(session.bench.scale, 1.0)
     variants = dict.fromkeys(
         dataclasses.replace(WORKLOADS[name], partitions=12, headers=3, is_replay=False) for name in names
     )
@@ -127,7 +125,7 @@ def warm_up(session: Session, names: Iterable[str]) -> None:
 def is_warm(results: Results, name: str) -> bool:
     """Return False if Kafka's JIT compiler was still busy during a run."""
     jit = results.keys.get(f"{name}.jit_cores")
-    return jit is None or (jit.median(KAFKA) or 0.0) <= MAX_JIT_CORES
+    return jit is None or (jit.median(KAFKA) or 0.0) <= saturation.MAX_JIT_CORES
 
 
 def run(session: Session, name: str) -> None:
@@ -135,9 +133,9 @@ def run(session: Session, name: str) -> None:
     traffic = WORKLOADS[name]
     if traffic.is_replay and not _recording(session, name).exists():
         _record(session, name, dataclasses.replace(traffic, is_replay=False))
-        session.wait_until_idle()
+        saturation.wait_until_idle(session.broker)
     with _topic(session, name, traffic) as topic:
-        _measure(session, name, traffic, topic, traffic.duration_s * session.scale)
+        _measure(session, name, traffic, topic, traffic.duration_s * session.bench.scale)
 
 
 @contextlib.contextmanager
@@ -152,7 +150,7 @@ def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
     elif topic not in existing:
         partitions.create_topic(session.client, topic, traffic.partitions)
     if traffic.partitions > 12:
-        session.wait_until_idle()
+        saturation.wait_until_idle(session.broker)
     try:
         yield topic
     finally:
@@ -182,7 +180,7 @@ def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextli
 
 def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration_s: float) -> None:
     broker = session.broker
-    end_offsets = records_in(session.client, topic, traffic.partitions)
+    end_offsets = count_records(session.client, topic, traffic.partitions)
     resident = []
 
     def sample_memory() -> None:
@@ -205,8 +203,8 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         for consumer in consumers:
             consumer.call(lead_in["records"])
 
-        # No record is outstanding at either snapshot, so time and CPU cover exactly the counted records.
-        before = saturation.Snapshot(broker.pid, clients, broker.data_directory)
+        # No record is outstanding at either end, so time and CPU cover exactly the counted records.
+        meter = saturation.UsageMeter(broker, clients)
         probe.call(1)
         start_time = time.perf_counter()
         produced = producer.call(duration_s, sample_memory)
@@ -214,12 +212,10 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
             consumer.call(lead_in["records"] + produced["records"], sample_memory)
         seconds = time.perf_counter() - start_time
         quiet = probe.call(0)
-        after = saturation.Snapshot(broker.pid, clients, broker.data_directory)
+        usage, cpu = meter.read()
 
-    usage = after.usage_since(before)
-    jit_s = usage.jit_cores * (after.time_s - before.time_s)
     values = {
-        "cpu_without_jit": (after.broker_s - before.broker_s - jit_s) * 1e6 / produced["records"],
+        "cpu_without_jit": (cpu.total_s - cpu.jit_s) * 1e6 / produced["records"],
         "p50": quiet["p50"],
         "p99": quiet["p99"],
         "quiet_samples": quiet["records"],
@@ -228,7 +224,9 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
     }
     end_offsets += sum(phase["records"] + phase["transactions"] * traffic.partitions for phase in (lead_in, produced))
     if traffic.is_transactional:  # markers are written after the EndTxn response
-        eventually(lambda: records_in(session.client, topic, traffic.partitions) >= end_offsets, what="commit markers")
+        eventually(
+            lambda: count_records(session.client, topic, traffic.partitions) >= end_offsets, what="commit markers"
+        )
     session.check_record_count(topic, traffic.partitions, end_offsets)
     session.check_record_count(QUIET_TOPIC, 1, quiet_offset + quiet["records"])
     if traffic.is_flushed:
@@ -236,14 +234,14 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
             raise RuntimeError(f"{produced['max_in_flight']} requests were in flight instead of {FLUSH_IN_FLIGHT}")
         values["in_flight"] = produced["mean_in_flight"]
     session.add_sample(name, produced["records"] / seconds)
-    session.add_cpu_sample(name, after.broker_s - before.broker_s, produced["records"])
+    session.add_cpu_sample(name, cpu.total_s, produced["records"])
     for key, value in values.items():
         session.add_sample(f"{name}.{key}", value)
 
 
 def _recording(session: Session, name: str) -> Path:
     """Return the directory of a replay workload's batches, which both brokers share."""
-    return session.broker.directory.parent / name
+    return session.bench.directory / name
 
 
 def _record(session: Session, name: str, traffic: Traffic) -> None:

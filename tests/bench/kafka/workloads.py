@@ -6,21 +6,9 @@ Order matters within a session, because later workloads read the topics that ear
 import dataclasses
 from collections.abc import Callable, Mapping
 
-from tests.bench.kafka import (
-    baseline,
-    compaction,
-    consume,
-    idle,
-    memory,
-    offsets,
-    partitions,
-    produce,
-    rate,
-    restarts,
-    small_requests,
-    tail,
-    traffic,
-)
+from tests.bench.harness.brokers import IMMEDIATE_DELETION
+from tests.bench.harness.logs import CLEANER_PROPERTIES
+from tests.bench.kafka import compaction, consume, offsets, partitions, produce, restarts, small_requests, tail, traffic
 from tests.bench.kafka.session import Session
 
 Workload = Callable[[Session, str], None]
@@ -53,14 +41,14 @@ def _warm_up_cleaner(session: Session, selected: list[str]) -> None:
 
 
 PAIRED_SESSION_TYPES = {
-    "traffic": PairedSessionType(dict.fromkeys(traffic.WORKLOADS, traffic.run), traffic.PROPERTIES, traffic.warm_up),
+    "traffic": PairedSessionType(dict.fromkeys(traffic.WORKLOADS, traffic.run), IMMEDIATE_DELETION, traffic.warm_up),
     "maintenance": PairedSessionType(
         {
             "varied-compaction": compaction.run_varied,
             "many-keys-compaction": lambda session, name: compaction.run_varied(session, name, records_per_key=2),
             "offsets-load": offsets.run,
         },
-        {**traffic.PROPERTIES, **compaction.PROPERTIES},
+        {**IMMEDIATE_DELETION, **CLEANER_PROPERTIES},
         _warm_up_cleaner,
     ),
 }
@@ -71,14 +59,14 @@ def _main() -> dict[str, Workload]:
     return {
         **dict.fromkeys(produce.WORKLOADS, produce.run),
         **dict.fromkeys(consume.SOURCE_TOPICS, consume.warm),
-        "memory": memory.run,
+        "memory": consume.memory,
         "groups-10": consume.groups,
         "consume-1k-cold": consume.cold,
-        "rate-java": rate.run,
+        "rate-java": produce.run_fixed_rate,
         "rate-raw": small_requests.fixed_rate,
         **dict.fromkeys(small_requests.IN_FLIGHT, small_requests.one_in_flight),
         "tail-50": tail.run,
-        "idle-5k": idle.run,
+        "idle-5k": small_requests.idle_connections,
         "recovery": restarts.recovery,
         "clean": restarts.clean,
     }
@@ -88,43 +76,25 @@ _TUNED = ("produce-1k", "produce-100b", "consume-1k", "rate-raw", "one-in-flight
 
 SESSION_TYPES = {
     "main": SessionType(_main(), warms_up=True),
-    "compaction": SessionType({"compaction": compaction.run}, properties=compaction.PROPERTIES, max_rounds=3),
+    "compaction": SessionType({"compaction": compaction.run}, properties=CLEANER_PROPERTIES, max_rounds=3),
     "partitions": SessionType({"partitions": partitions.run}, max_rounds=3),
     "tuned": SessionType(
         {name: _main()[name] for name in _TUNED}, prefix="tuned-", tuned=True, warms_up=True, max_rounds=3
     ),
 }
 
-SECTIONS = {
+BARE = "bare"
+"""The comparison with the baseline server."""
+
+GROUPS = {
     **{name: list(session_type.workloads) for name, session_type in PAIRED_SESSION_TYPES.items()},
-    "targets": [*_PAIRED, baseline.NAME],
+    "targets": [*_PAIRED, BARE],
     "main": list(_main()),
 }
 """Names for groups of workloads that have no common prefix."""
 
-
-def names() -> list[str]:
-    """Return the full names of all workloads."""
-    return [
-        *_PAIRED,
-        *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
-        baseline.NAME,
-    ]
-
-
-def select(session_type: SessionType, only: list[str]) -> dict[str, Workload]:
-    """Return the workloads of a session type that match `only`."""
-    return {
-        name: workload
-        for name, workload in session_type.workloads.items()
-        if is_selected(session_type.prefix + name, only)
-    }
-
-
-def is_selected(name: str, only: list[str]) -> bool:
-    """Return True if `only` is empty or matches the workload by name, prefix or section."""
-    all_names = names()
-    return not only or any(
-        name in SECTIONS.get(pattern, [pattern]) or (pattern not in all_names and name.startswith(pattern))
-        for pattern in only
-    )
+NAMES = [
+    *_PAIRED,
+    *(session_type.prefix + name for session_type in SESSION_TYPES.values() for name in session_type.workloads),
+    BARE,
+]

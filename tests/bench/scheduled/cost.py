@@ -1,22 +1,16 @@
-"""Measures broker CPU time per produce and fetch for immediate and scheduled topics.
+"""Measures broker CPU time per produce and fetch for immediate and scheduled topics."""
 
-On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
-uncertainty margin has passed. It is then due. The delivery watermark is the offset of the first pending batch, and
-consumers cannot read past it.
-"""
+import itertools
 
-from collections.abc import Iterator
-from pathlib import Path
-
-from tests.bench.load import PinnedBroker, Result, connect, send_pipelined
-from tests.bench.scheduled.topics import FETCH_VERSION, Usage, batch_at, now_ms, poll_frame, running_broker
-from tests.support import wire
-from tests.support.raw_client import RawClient, produce_values
+from tests.bench.harness import process, requests
+from tests.bench.harness.bench import Bench
+from tests.bench.harness.requests import FETCH_VERSION, Request, now_ms
+from tests.bench.scheduled.topics import DAY_MS, batch_at, poll_frame
 
 REQUESTS = 30_000
 REQUESTS_PER_SEND = 50
 MAX_IN_FLIGHT = 4
-DUE_DELAY_MS, PENDING_DELAY_MS = -60_000, 86_400_000
+DUE_DELAY_MS, PENDING_DELAY_MS = -60_000, DAY_MS
 """Timestamps relative to now for batches that are already due and for those that stay pending."""
 
 SCENARIOS = {
@@ -33,53 +27,25 @@ SCENARIOS = {
 """(topic config, delay of the appended batches, whether a pending batch precedes them)"""
 
 
-def run(directory: Path, rounds: int) -> Iterator[Result]:
-    """Measure every scenario in each round, on one broker."""
-    produced: dict[str, list[float]] = {scenario: [] for scenario in SCENARIOS}
-    fetched: dict[str, list[float]] = {scenario: [] for scenario in SCENARIOS}
-    with running_broker(directory / "cost") as (broker, client):
-        for number in range(rounds):
-            for scenario in SCENARIOS:
-                topic = f"{scenario.replace(' ', '-').replace(',', '')}-{number}"
-                produced[scenario].append(_produce(broker, client, scenario, topic))
-                fetched[scenario].append(_fetch(broker, client, topic))
-                client.delete_topic(topic)
-    for operation, samples in (("produce", produced), ("fetch", fetched)):
-        yield from (Result(f"{operation}: {scenario}", "us", samples[scenario]) for scenario in SCENARIOS)
+def run(bench: Bench) -> None:
+    """Measure every scenario in each round, on one broker. The fetched first batch is visible in all of them."""
 
+    def measure(name: str, request: Request) -> None:
+        meter, count = process.CpuMeter(broker.pid), bench.scaled(REQUESTS)
+        requests.send_pipelined(client.address, request.repeat(count, REQUESTS_PER_SEND), MAX_IN_FLIGHT)
+        bench.add(name, "µs CPU", 1e6 * meter.read().running_s / count)
 
-def _produce(broker: PinnedBroker, client: RawClient, scenario: str, topic: str) -> float:
-    configs, after_ms, has_pending_head = SCENARIOS[scenario]
-    client.create_topic(topic, **configs)
-    client.append(topic, batch_at(now_ms() + DUE_DELAY_MS), acks=1)
-    if has_pending_head:
-        client.append(topic, batch_at(now_ms() + PENDING_DELAY_MS), acks=1)
-    _, frame = client.frame("produce", 9, **produce_values(topic, {0: batch_at(now_ms() + after_ms)}, acks=1))
-    return _measure_cpu_us(broker, client, frame)
-
-
-def _fetch(broker: PinnedBroker, client: RawClient, topic: str) -> float:
-    """Fetch the log's first batch, which is visible in every scenario."""
-    size = len(batch_at(0))
-    frame = poll_frame(topic, 0, 0, 0).replace((1 << 20).to_bytes(4, "big"), size.to_bytes(4, "big"))
-    client.socket.sendall(frame)
-    [[row]] = [
-        entry.partitions for entry in wire.decode_response("fetch", FETCH_VERSION, client.receive_frame())[1].responses
-    ]
-    assert len(row.records) == size
-    return _measure_cpu_us(broker, client, frame)
-
-
-def _measure_cpu_us(broker: PinnedBroker, client: RawClient, frame: bytes) -> float:
-    """Send the request repeatedly and return the CPU microseconds per request."""
-    client.socket.sendall(frame)
-    response_size = (len(client.receive_frame()) + 4) * REQUESTS_PER_SEND
-    with connect(client.address) as connection:
-        usage = Usage(broker)
-        send_pipelined(
-            connection,
-            [frame * REQUESTS_PER_SEND] * (REQUESTS // REQUESTS_PER_SEND),
-            lambda _: response_size,
-            MAX_IN_FLIGHT,
-        )
-        return usage.cpu_us() / REQUESTS
+    with bench.run_broker() as (broker, client):
+        for number, scenario in itertools.product(range(bench.rounds), SCENARIOS):
+            configs, after_ms, has_pending_head = SCENARIOS[scenario]
+            topic, first = f"{scenario.replace(' ', '-').replace(',', '')}-{number}", batch_at(now_ms() + DUE_DELAY_MS)
+            client.create_topic(topic, **configs)
+            client.append(topic, first, acks=1)
+            if has_pending_head:
+                client.append(topic, batch_at(now_ms() + PENDING_DELAY_MS), acks=1)
+            measure(f"produce: {scenario}", requests.produce(client, topic, {0: batch_at(now_ms() + after_ms)}))
+            fetch = poll_frame(topic, 0, 0, max_bytes=len(first))
+            response = requests.decode_response("fetch", FETCH_VERSION, requests.exchange(client, fetch))
+            assert len(response.responses[0].partitions[0].records) == len(first)
+            measure(f"fetch: {scenario}", requests.prepare(client, fetch))
+            client.delete_topic(topic)

@@ -1,42 +1,22 @@
 """Shared helpers for the scheduled delivery benchmarks."""
 
-import os
-import re
+import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable, Iterator
+from functools import partial
 
-from tests.bench.load import PinnedBroker
-from tests.bench.members import frame
-from tests.support.batches import Record, build
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.bench.harness import process, requests
+from tests.bench.harness.bench import Bench
+from tests.bench.harness.brokers import Broker, read_logged_startup_s, time_startup
+from tests.bench.harness.connection_pool import ConnectionPool
+from tests.bench.harness.requests import FETCH_VERSION, MIB, now_ms
+from tests.support.delivery_checks import UNCERTAINTY_MS
+from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 
-UNCERTAINTY_MS = 250
-"""The default of odradek.log.delivery.clock.uncertainty.ms."""
-
-FETCH_VERSION = 11
-_PRODUCE_VERSION = 9
-_PARTITIONS_PER_REQUEST = 200
-_MAX_IN_FLIGHT = 8
-_TIMEOUT_S = 60.0
-
-
-@contextmanager
-def running_broker(directory: Path) -> Iterator[tuple[PinnedBroker, RawClient]]:
-    """Yield a running broker and a connected client."""
-    broker = PinnedBroker(directory)
-    broker.start()
-    try:
-        with RawClient((broker.host, broker.port), timeout_s=_TIMEOUT_S) as client:
-            yield broker, client
-    finally:
-        broker.close()
-
-
-def now_ms() -> int:
-    """Read the wall clock."""
-    return time.time_ns() // 1_000_000
+TOPIC = "t"
+DAY_MS = 86_400_000
+IDLE_S = 10.0
+SCHEDULER_WAKEUPS = "odradek_delivery_scheduler_wakeups_total"
 
 
 def wait_for(at_ms: int) -> None:
@@ -46,110 +26,64 @@ def wait_for(at_ms: int) -> None:
     time.sleep(max(0.0, remaining_s - 0.5))
 
 
+def lateness_ms(timestamp_ms: int) -> float:
+    """Return the time since a batch with this timestamp became due."""
+    return time.time() * 1000 - timestamp_ms - UNCERTAINTY_MS
+
+
 def batch_at(timestamp_ms: int, size: int = 100) -> bytes:
     """Build a single-record batch scheduled for `timestamp_ms`."""
-    return build([Record(os.urandom(size), timestamp=timestamp_ms)])
+    return requests.build_record_batch(size, timestamp_ms)
 
 
-def fill(client: RawClient, topic: str, partitions: Sequence[int], batch: bytes, count: int) -> None:
-    """Append the batch `count` times to each partition."""
-    groups = [
-        partitions[first : first + _PARTITIONS_PER_REQUEST]
-        for first in range(0, len(partitions), _PARTITIONS_PER_REQUEST)
-    ]
-    frames = [
-        frame("produce", _PRODUCE_VERSION, **produce_values(topic, dict.fromkeys(group, batch), acks=1))
-        for group in groups
-    ]
-    waiting = 0
-    for number in range(count * len(frames)):
-        client.socket.sendall(frames[number % len(frames)])
-        waiting += 1
-        if waiting == _MAX_IN_FLIGHT or number == count * len(frames) - 1:
-            for _ in range(waiting):
-                _, response = client.receive("produce", _PRODUCE_VERSION)
-                rows = response.responses[0].partition_responses
-                assert all(row.error_code == 0 for row in rows), rows[0]
-            waiting = 0
+def is_visible(client: RawClient, partitions: int, end: int) -> bool:
+    """Return whether every partition is visible up to the offset `end`."""
+    return requests.list_end_offsets(client, TOPIC, partitions) == [end] * partitions
 
 
-def visible_ends(client: RawClient, topic: str, partitions: int) -> list[int]:
-    """Return the latest visible offset of every partition."""
-    rows = [{"partition_index": index, "timestamp": -1} for index in range(partitions)]
-    response = client.request("list_offsets", 1, replica_id=-1, topics=[{"name": topic, "partitions": rows}])
-    found = {row.partition_index: row.offset for row in response.topics[0].partitions if not row.error_code}
-    return [found.get(index, -1) for index in range(partitions)]
+def wait_until_visible(client: RawClient, partitions: int, end: int) -> None:
+    eventually(lambda: is_visible(client, partitions, end), interval_s=0.002, what=f"visible end offsets {end}")
 
 
-def wait_until_visible(client: RawClient, topic: str, partitions: int, end: int) -> None:
-    """Poll until every partition is visible up to the offset `end`."""
-    expected = [end] * partitions
-    eventually(
-        lambda: visible_ends(client, topic, partitions) == expected,
-        interval_s=0.002,
-        what=f"visible end offsets {end}",
-    )
+def poll_frame(topic: str, partition: int, max_wait_ms: int, max_bytes: int = MIB) -> bytes:
+    """Encode a long poll from the start of one partition."""
+    topics = [{"topic": topic, "partitions": [fetch_row(partition, 0, partition_max_bytes=max_bytes)]}]
+    values = fetch_values(topics, version=FETCH_VERSION, max_wait_ms=max_wait_ms, max_bytes=max_bytes)
+    return requests.frame("fetch", FETCH_VERSION, **values)
 
 
-def poll_frame(topic: str, partition: int, offset: int, max_wait_ms: int) -> bytes:
-    """Encode a long poll of one partition."""
-    row = fetch_row(partition, offset, partition_max_bytes=1 << 20)
-    requested = [{"topic": topic, "partitions": [row]}]
-    return frame(
-        "fetch",
-        FETCH_VERSION,
-        **fetch_values(requested, version=FETCH_VERSION, max_wait_ms=max_wait_ms, max_bytes=1 << 20),
-    )
+def receive_polls(pool: ConnectionPool, timestamp_ms: int) -> list[float]:
+    """Receive one response per connection and return their lateness in milliseconds."""
+    samples: list[float] = []
+    while len(samples) < len(pool):
+        for _, response in pool.poll_responses():
+            samples.append(lateness_ms(timestamp_ms))
+            assert len(response) > 100, "empty fetch response"
+    assert min(samples) >= 0, f"early by {-min(samples)} ms"
+    return samples
 
 
-def restart(broker: PinnedBroker, is_caught_up: Callable[[RawClient], bool]) -> tuple[float, float]:
+@contextlib.contextmanager
+def run_probe(broker: Broker) -> Iterator[list[float]]:
+    """Detect event loop stalls with ApiVersions requests a millisecond apart. Yields their latencies."""
+    request = requests.frame("api_versions", 0)
+    with broker.connect() as client:
+        requests.exchange(client, request)
+        step = partial(requests.time_round_trip_ms, client, request)
+        with requests.repeat_in_process(step, 0.001, niceness=-10) as latencies_ms:
+            yield latencies_ms
+
+
+def measure_idle(bench: Bench, broker: Broker, name: str) -> None:
+    meter, wakeups = process.CpuMeter(broker.pid), process.count_wakeups(broker.pid)
+    time.sleep(IDLE_S * bench.scale)
+    usage, wakeups = meter.read(), process.count_wakeups(broker.pid) - wakeups
+    bench.add(f"{name}: idle event loop wakeups", "/s", wakeups / usage.seconds)
+    bench.add(f"{name}: idle CPU usage", "%", usage.percent)
+
+
+def restart(broker: Broker, is_caught_up: Callable[[RawClient], bool]) -> tuple[float, float]:
     """Kill and restart the broker. Return its logged startup time and the seconds from exec until it catches up."""
     broker.kill()
-    start_time = time.perf_counter()
-    broker.launch()
-    while True:
-        assert time.perf_counter() - start_time < _TIMEOUT_S, "the broker did not catch up in time"
-        try:
-            with RawClient((broker.host, broker.port)) as client:
-                while not is_caught_up(client):
-                    time.sleep(0.002)
-            break
-        except (ConnectionClosed, OSError):
-            time.sleep(0.002)
-    caught_up_s = time.perf_counter() - start_time
-    broker.wait_ready()
-    found = re.search(r"Kafka Server started .* took_s=([\d.]+)", broker.log_text())
-    assert found is not None
-    return float(found[1]), caught_up_s
-
-
-class Usage:
-    """Measures a broker's CPU time and main thread context switches since construction."""
-
-    def __init__(self, broker: PinnedBroker) -> None:
-        self._pid = broker.pid
-        self._cpu_ns = self._cpu()
-        self._initial_switches = self._switches()
-        self._start_time = time.perf_counter()
-
-    def _cpu(self) -> int:
-        tasks = Path(f"/proc/{self._pid}/task").glob("*/schedstat")
-        return sum(int(task.read_text(encoding="ascii").split()[0]) for task in tasks)
-
-    def _switches(self) -> int:
-        status = Path(f"/proc/{self._pid}/status").read_text(encoding="ascii")
-        found = re.search(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE)
-        assert found is not None
-        return int(found[1])
-
-    def cpu_us(self) -> float:
-        """Return the CPU time in microseconds."""
-        return (self._cpu() - self._cpu_ns) / 1000
-
-    def cpu_percent(self) -> float:
-        """Return the CPU utilization as a percentage of one core."""
-        return self.cpu_us() / 1e4 / (time.perf_counter() - self._start_time)
-
-    def wakeups_per_s(self) -> float:
-        """Return the event loop thread's voluntary context switches per second."""
-        return (self._switches() - self._initial_switches) / (time.perf_counter() - self._start_time)
+    caught_up_s = time_startup(broker, is_caught_up)
+    return read_logged_startup_s(broker), caught_up_s

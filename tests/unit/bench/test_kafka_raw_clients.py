@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
+from tests.bench.harness.requests import frame
 from tests.bench.kafka.raw_clients import FETCH_VERSION, TailReader, check_produced
-from tests.bench.members import frame
 from tests.support.raw_client import fetch_row, fetch_values
 
 TOPIC = "tail"

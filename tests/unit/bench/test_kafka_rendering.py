@@ -4,10 +4,12 @@ import re
 
 import pytest
 
-from tests.bench.kafka import render, workloads
-from tests.bench.kafka.brokers import KAFKA, ODRADEK
-from tests.bench.kafka.results import Results
-from tests.bench.kafka.rows import SECTIONS, Row
+from tests.bench.harness.bench import select_names
+from tests.bench.harness.brokers import BASELINE, KAFKA, ODRADEK
+from tests.bench.harness.report import format_number
+from tests.bench.kafka import render, suite, workloads
+from tests.bench.kafka.results import Results, load
+from tests.bench.kafka.rows import BASELINE_GOALS, SECTIONS, Row
 
 HIGHER_IS_BETTER = Row("more", "more", "records/s", False, 1.0, 1.3)
 LOWER_IS_BETTER = Row("less", "less", "MB", True, 1 / 6, 1 / 10)
@@ -19,7 +21,7 @@ def _build_complete_results(commit: str = "abc") -> Results:
         for row in section.rows:
             for side in (ODRADEK, row.compared_with):
                 results.add_sample(row.key, side, 1.0)
-    results.set_provenance(commit=commit, date="2026-01-01", command="make bench-kafka")
+    results.set_provenance(commit=commit, date="2026-01-01", command="make bench")
     return results
 
 
@@ -51,7 +53,7 @@ def test_verdict_without_samples_reports_failure() -> None:
     ("value", "text"), [(1234567.8, "1,234,568"), (99.94, "99.9"), (1.234, "1.23"), (0.0123, "0.012"), (None, "-")]
 )
 def test_numbers_have_three_significant_digits(value: float | None, text: str) -> None:
-    assert render.format_number(value) == text
+    assert format_number(value) == text
 
 
 @pytest.mark.parametrize(("value", "text"), [(1.456, "1.46"), (0.21, "0.21"), (0.1, "0.100"), (None, "-")])
@@ -83,11 +85,11 @@ def test_rows_from_other_commits_are_listed() -> None:
     later = Results()
     for side in (ODRADEK, KAFKA):
         later.add_sample("compaction", side, 2.0)
-    later.set_provenance(commit="def", date="2026-02-02", command="make bench-kafka ARGS=x")
+    later.set_provenance(commit="def", date="2026-02-02", command="make bench ARGS=x")
     results.merge(later)
     text = render.document(results)
-    assert "- measured 2026-01-01 at commit abc by `make bench-kafka`, 1 rounds: all other rows" in text
-    assert "- measured 2026-02-02 at commit def by `make bench-kafka ARGS=x`, 1 rounds:\n    - compaction of" in text
+    assert "- measured 2026-01-01 at commit abc by `make bench`, 1 rounds: all other rows" in text
+    assert "- measured 2026-02-02 at commit def by `make bench ARGS=x`, 1 rounds:\n    - compaction of" in text
     assert text.index("commit def") < text.index("all other rows")
 
 
@@ -110,20 +112,34 @@ def test_report_does_not_mention_targets() -> None:
 
 
 def test_every_row_comes_from_a_workload() -> None:
-    names = [*workloads.names(), "start"]
+    names = [*workloads.NAMES, "start"]
     orphans = [
         row.key for section in SECTIONS for row in section.rows if not any(row.key.startswith(name) for name in names)
     ]
     assert orphans == []
 
 
-def test_workloads_are_selected_by_prefix() -> None:
-    main, tuned = workloads.SESSION_TYPES["main"], workloads.SESSION_TYPES["tuned"]
-    assert list(workloads.select(main, ["one-in-flight"])) == ["one-in-flight-1", "one-in-flight-64"]
-    assert workloads.select(tuned, ["one-in-flight"]) == {}
-    assert list(workloads.select(tuned, ["tuned-consume"])) == ["consume-1k"]
-    assert list(workloads.select(main, ["produce-1k"])) == ["produce-1k"], "an exact name is not treated as a prefix"
-    assert set(workloads.select(main, [])) == set(main.workloads)
+@pytest.mark.parametrize(
+    ("patterns", "expected"),
+    [
+        (["one-in-flight"], ["one-in-flight-1", "one-in-flight-64"]),
+        (["tuned-consume"], ["tuned-consume-1k"]),
+        (["produce-1k"], ["produce-1k"]),  # an exact name is not treated as a prefix
+        (["bare", "maintenance"], ["varied-compaction", "many-keys-compaction", "offsets-load", "bare"]),
+        ([], workloads.NAMES),
+    ],
+)
+def test_workloads_are_selected_by_name_prefix_or_group(patterns: list[str], expected: list[str]) -> None:
+    assert select_names(workloads.NAMES, patterns, workloads.GROUPS) == expected
+
+
+def test_bare_rows_are_compared_with_baseline() -> None:
+    assert {row.compared_with for row in BASELINE_GOALS.rows} == {BASELINE}
+
+
+def test_published_page_is_rendered_from_the_recorded_results() -> None:
+    results = load(suite.DOCUMENT.with_name(render.RESULTS_FILE))
+    assert render.document(results) == suite.DOCUMENT.read_text(encoding="utf-8")
 
 
 def test_table_shows_only_measured_rows() -> None:

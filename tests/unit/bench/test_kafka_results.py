@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench.harness.brokers import KAFKA, ODRADEK
+from tests.bench.harness.report import format_samples
 from tests.bench.kafka import results
-from tests.bench.kafka.brokers import KAFKA, ODRADEK
 from tests.bench.kafka.results import Measurement, Results
 
 
@@ -17,14 +18,14 @@ def _run(commit: str, **samples: tuple[list[float], list[float]]) -> Results:
             run.add_sample(key, ODRADEK, value)
         for value in kafka_samples:
             run.add_sample(key, KAFKA, value)
-    run.set_provenance(commit=commit, date="2026-01-01", command="make bench-kafka")
+    run.set_provenance(commit=commit, date="2026-01-01", command="make bench SUITE=kafka")
     return run
 
 
 def test_ratio_uses_medians() -> None:
     measured = _run("a", row=([1.0, 30.0, 3.0], [2.0, 100.0, 1.0])).keys["row"]
     assert measured.ratio(ODRADEK, KAFKA) == 1.5
-    assert measured.spread(ODRADEK) == (1.0, 30.0)
+    assert format_samples(measured.samples[ODRADEK]).endswith("(1.00-30.0)")
 
 
 @pytest.mark.parametrize(

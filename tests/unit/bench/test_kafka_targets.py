@@ -5,12 +5,12 @@ import json
 
 import pytest
 
-from tests.bench import records
-from tests.bench.kafka import render, saturation, targets, traffic
-from tests.bench.kafka.brokers import KAFKA, ODRADEK, SIDES
+from tests.bench.harness import records, saturation
+from tests.bench.harness.brokers import KAFKA, ODRADEK, SIDES
+from tests.bench.harness.saturation import Usage
+from tests.bench.kafka import render, targets, traffic
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.rows import TRAFFIC_METRICS
-from tests.bench.kafka.saturation import Usage
 
 ROW = "franz-12p"
 THROUGHPUT = ""

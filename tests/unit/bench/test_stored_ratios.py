@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.bench.ratios import FILE
-from tests.bench.stored import Spread, StoredRatios, compute_spread, decode, encode, format_comparison, has_regressed
+from tests.bench.ratios import FILE, Spread, StoredRatios, compare, compute_spread, decode, encode
 
 
 def test_encode_decode_round_trip() -> None:
@@ -35,12 +34,11 @@ def test_spread_reports_min_median_and_max() -> None:
     ],
 )
 def test_regression_requires_drop_larger_than_spread(current: Spread, stored: Spread, is_regression: bool) -> None:
-    assert has_regressed(current, stored) is is_regression
-    assert format_comparison("name", current, stored).endswith("REGRESSED") is is_regression
+    assert compare(current, stored) == ("REGRESSED" if is_regression else "")
 
 
 def test_unstored_ratio_is_reported_as_new() -> None:
-    assert format_comparison("name", Spread(1, 2, 3), None).split() == ["name", "1.0", "2.0", "3.0", "new"]
+    assert compare(Spread(1, 2, 3), None) == "new"
 
 
 def test_committed_file_records_provenance() -> None:

@@ -50,7 +50,7 @@ BUSY_TIME_SLICE_RATIO = 0.25
 A list without a filter is short work, and always uses the longest time slice.
 """
 MIN_FETCH_BYTES, MAX_FETCH_BYTES = 32 << 10, 128 << 10
-"""Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in `make bench-console`."""
+"""Receiving a response is not sliced. At 512 KiB, it more than doubled the produce p99 in the console benchmark."""
 PREFETCH_PARTITIONS = 32
 """A list without a filter needs little from each partition, so its first fetches are combined."""
 FIND_CHUNK_BYTES = 64 << 10

@@ -1,0 +1,161 @@
+"""A load generator that drives many connections from one epoll loop with pre-encoded frames."""
+
+import contextlib
+import heapq
+import select
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+_SIZE = struct.Struct(">i")
+_RECEIVE_BYTES = 65536
+TIMEOUT_S = 60.0
+
+
+class BufferedConnection:
+    """A socket with a buffer for incomplete responses."""
+
+    __slots__ = ("buffer", "socket")
+
+    def __init__(self, address: tuple[str, int]) -> None:
+        self.socket = socket.create_connection(address, timeout=TIMEOUT_S)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.buffer = bytearray()
+
+    def receive(self) -> list[bytes]:
+        """Read from the socket and return the complete responses without size prefixes."""
+        data = self.socket.recv(_RECEIVE_BYTES)
+        if not data:
+            raise ConnectionError("connection closed under load")
+        buffer = self.buffer
+        buffer += data
+        responses: list[bytes] = []
+        position = 0
+        while len(buffer) - position >= 4:
+            (size,) = _SIZE.unpack_from(buffer, position)
+            if len(buffer) - position - 4 < size:
+                break
+            responses.append(bytes(buffer[position + 4 : position + 4 + size]))
+            position += 4 + size
+        del buffer[:position]
+        return responses
+
+
+class ConnectionPool:
+    """The connections of one workload."""
+
+    def __init__(self, address: tuple[str, int], count: int) -> None:
+        self.connections = [BufferedConnection(address) for _ in range(count)]
+        self._poll = select.epoll()
+        self._by_descriptor: dict[int, int] = {}
+        for index, connection in enumerate(self.connections):
+            self._poll.register(connection.socket, select.EPOLLIN)
+            self._by_descriptor[connection.socket.fileno()] = index
+
+    def __len__(self) -> int:
+        return len(self.connections)
+
+    def close(self) -> None:
+        """Close every connection."""
+        self._poll.close()
+        for connection in self.connections:
+            connection.socket.close()
+
+    def send(self, index: int, frame: bytes) -> None:
+        """Send one frame."""
+        self.connections[index].socket.sendall(frame)
+
+    def poll_responses(self, timeout_s: float = TIMEOUT_S) -> Iterator[tuple[int, bytes]]:
+        """Poll once and yield (connection index, response) pairs."""
+        for descriptor, _ in self._poll.poll(timeout_s):
+            index = self._by_descriptor[descriptor]
+            for response in self.connections[index].receive():
+                yield index, response
+
+    def exchange(self, frames: Sequence[bytes | None]) -> list[bytes | None]:
+        """Send each connection its frame, if it has one, and return the responses."""
+        responses: list[bytes | None] = [None] * len(self.connections)
+        outstanding = 0
+        for index, frame in enumerate(frames):
+            if frame is not None:
+                self.send(index, frame)
+                outstanding += 1
+        deadline = time.monotonic() + TIMEOUT_S
+        while outstanding:
+            assert time.monotonic() < deadline, f"{outstanding} responses are missing"
+            for index, response in self.poll_responses():
+                responses[index] = response
+                outstanding -= 1
+        return responses
+
+    def pipeline(
+        self, next_frame: Callable[[int], bytes | None], max_in_flight: int, check: Callable[[bytes], None]
+    ) -> list[float]:
+        """Pipeline requests on every connection until `next_frame` returns None. Return latencies in ms."""
+        in_flight: list[deque[int]] = [deque() for _ in self.connections]
+        latencies: list[float] = []
+        outstanding = 0
+
+        def refill(index: int) -> int:
+            sent = 0
+            frames: list[bytes] = []
+            while len(in_flight[index]) < max_in_flight and (frame := next_frame(index)) is not None:
+                frames.append(frame)
+                in_flight[index].append(time.perf_counter_ns())
+                sent += 1
+            if frames:
+                self.send(index, b"".join(frames))
+            return sent
+
+        for index in range(len(self.connections)):
+            outstanding += refill(index)
+        while outstanding:
+            touched: set[int] = set()
+            for index, response in self.poll_responses():
+                check(response)
+                latencies.append((time.perf_counter_ns() - in_flight[index].popleft()) / 1e6)
+                outstanding -= 1
+                touched.add(index)
+            for index in touched:
+                outstanding += refill(index)
+        return latencies
+
+    def send_periodically(
+        self, frames: Sequence[bytes], interval_s: float, duration_s: float, check: Callable[[bytes], None]
+    ) -> list[float]:
+        """Send each frame once per interval, evenly staggered. Return latencies in ms from the scheduled times."""
+        started = time.perf_counter()
+        schedule = [(started + interval_s * index / len(frames), index) for index in range(len(frames))]
+        heapq.heapify(schedule)
+        due: list[float] = [0.0] * len(frames)
+        latencies: list[float] = []
+        outstanding = 0
+        while schedule or outstanding:
+            now = time.perf_counter()
+            while schedule and schedule[0][0] <= now:
+                due_at, index = heapq.heappop(schedule)
+                assert not due[index], "no heartbeat response within the interval"
+                due[index] = due_at
+                self.send(index, frames[index])
+                outstanding += 1
+                if due_at + interval_s < started + duration_s:
+                    heapq.heappush(schedule, (due_at + interval_s, index))
+            wait_s = max(schedule[0][0] - time.perf_counter(), 0) if schedule else TIMEOUT_S
+            for index, response in self.poll_responses(wait_s):
+                check(response)
+                latencies.append((time.perf_counter() - due[index]) * 1e3)
+                due[index] = 0.0
+                outstanding -= 1
+        return latencies
+
+
+@contextlib.contextmanager
+def open_pool(address: tuple[str, int], count: int) -> Iterator[ConnectionPool]:
+    """Open `count` connections and close them on exit."""
+    pool = ConnectionPool(address, count)
+    try:
+        yield pool
+    finally:
+        pool.close()

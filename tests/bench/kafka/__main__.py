@@ -1,7 +1,0 @@
-"""``python -m tests.bench.kafka``."""
-
-import sys
-
-from tests.bench.kafka.cli import main
-
-sys.exit(main())
