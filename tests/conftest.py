@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import signal
 import uuid
 from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
@@ -46,7 +47,8 @@ BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Make SEED apply to Hypothesis too."""
+    """Make SEED apply to Hypothesis too, and let tests interrupt their subprocesses."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells ignore it in background jobs
     if os.environ.get("SEED"):
         config.option.hypothesis_seed = os.environ["SEED"]
 

@@ -13,9 +13,10 @@ import pytest
 from odradek.broker.tools.cli import main
 from tests.support.corruption import FAULTS, Fault, batch_positions, files, find_partition_dir
 from tests.support.damage import read_image, repair
+from tests.support.sweeps import sized
 
-BIT_FLIP_COUNT = 80
-CORRUPTION_COUNT = 60
+BIT_FLIP_COUNT = sized(30, full=80)
+CORRUPTION_COUNT = sized(20, full=60)
 UNREPAIRABLE_KINDS = (
     "identity",
     "duplicate-log",

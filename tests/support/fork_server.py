@@ -1,17 +1,17 @@
 """Starts `python -m odradek` by forking a process that has already imported the broker.
 
 Imports take two thirds of a broker's startup, and the tests start more than a thousand brokers. A forked broker runs
-the same entry point and exits like any other process. However, all brokers of a pytest worker share their hash seed and
-the modules in `PRELOADED`, so `make test-all` starts a new interpreter for each broker instead.
+the same entry point. However, it shares its hash seed and the modules in `PRELOADED` with the other brokers, and skips
+the interpreter's teardown, so `make test-all` starts a new interpreter for each broker instead.
 """
 
 from __future__ import annotations
 
+import atexit
 import functools
 import gc
 import json
 import os
-import runpy
 import signal
 import subprocess
 import sys
@@ -22,7 +22,13 @@ from pathlib import Path
 from typing import Any
 
 COMMAND = [sys.executable, "-m", "odradek"]
-PRELOADED = ("odradek.broker.server.main", "odradek.broker.server.cluster", "obstore.store", "tornado.web")
+PRELOADED = (
+    "odradek.broker.tools.cli.serve",
+    "odradek.broker.server.main",
+    "odradek.broker.server.cluster",
+    "obstore.store",
+    "tornado.web",
+)
 STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "ODRADEK_PURE")
 """Environment variables that a forked process would ignore."""
 POLL_INTERVAL_S = 0.005
@@ -83,6 +89,11 @@ def _request(**fields: object) -> Any:
 
 def _serve() -> None:
     """Handle requests in the server. Each child leaves the loop to run its command."""
+    # Exit handlers run in reverse order, so this one runs last. Destroying the modules would copy all their pages.
+    exit_status = 1
+    atexit.register(lambda: os._exit(exit_status))
+
+    from odradek.broker.tools.cli import main
     from odradek.broker.tools.cli.imports import fast_import
 
     for module in PRELOADED:
@@ -94,11 +105,17 @@ def _serve() -> None:
             pid, status = os.waitpid(request["poll"], os.WNOHANG)
             response = os.waitstatus_to_exitcode(status) if pid else None
         elif (response := os.fork()) == 0:
-            return _run(**request)
+            _detach(request["cwd"], request["env"], request["log_path"])
+            try:
+                exit_status = main(request["arguments"])
+            except SystemExit as error:  # from argparse
+                exit_status = error.code
+            return
         print(json.dumps(response), flush=True)
 
 
-def _run(arguments: list[str], cwd: str, env: dict[str, str], log_path: str) -> None:
+def _detach(cwd: str, env: dict[str, str], log_path: str) -> None:
+    """Give a child its own session, standard streams, working directory and environment."""
     os.setsid()
     with open(os.devnull, "rb") as null, open(log_path, "ab") as log:
         for descriptor, file in enumerate((null, log, log)):
@@ -106,8 +123,6 @@ def _run(arguments: list[str], cwd: str, env: dict[str, str], log_path: str) -> 
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
-    sys.argv[1:] = arguments
-    runpy.run_module("odradek", run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
