@@ -42,7 +42,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
     ],
     "groups": [("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", DENIED)],
     "share-groups": [
-        ("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", "not exist"),
+        ("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", DENIED),
         ("--describe --group {topic}", "START-OFFSET", DENIED),
     ],
     "produce": [("--topic {topic}", "", DENIED)],
