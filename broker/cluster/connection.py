@@ -18,6 +18,7 @@ from odradek.broker.cluster.errors import (
     WriterFenced,
 )
 from odradek.broker.runtime.backoff import Backoff
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger: Final = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ class DatabaseConnection:
         self._connection: asyncpg.Connection | None = None
         self._lock = asyncio.Lock()
         self._warning: str | None = None
-        self._next_wraparound_log_s = 0.0
+        self._wraparound_log = LogRateLimiter(WRAPAROUND_LOG_INTERVAL_S)
         self.generation = 0
         self.last_error: str | None = None
         self.last_sqlstate: str | None = None
@@ -159,8 +160,7 @@ class DatabaseConnection:
             return
         if message.server_source_function not in _WRAPAROUND_ROUTINES:
             self._warning = message.message
-        elif (now_s := time.monotonic()) >= self._next_wraparound_log_s:
-            self._next_wraparound_log_s = now_s + WRAPAROUND_LOG_INTERVAL_S
+        elif self._wraparound_log.allow(time.monotonic()):
             logger.warning("PostgreSQL needs a VACUUM connection=%r reason=%s", self._name, message.message)
 
     def _on_unavailable(self, reason: str, sqlstate: str | None = None) -> DatabaseUnavailable:

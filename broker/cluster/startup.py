@@ -20,6 +20,7 @@ from odradek.broker.remote.backend import StoreRejected
 from odradek.broker.remote.store import ObjectStore
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY
 
@@ -186,14 +187,13 @@ def _is_loopback(host: str) -> bool:
 
 
 async def _retry(service: str, attempt: Callable[[], Awaitable[T]]) -> T:
-    loop, next_log_s = asyncio.get_running_loop(), 0.0
+    wait_log = LogRateLimiter(WAIT_LOG_INTERVAL_S)
     while True:
         try:
             return await attempt()
         except StoreRejected:
             raise
         except (DatabaseUnavailable, RemoteStorageError) as error:
-            if loop.time() >= next_log_s:
-                next_log_s = loop.time() + WAIT_LOG_INTERVAL_S
+            if wait_log.allow(asyncio.get_running_loop().time()):
                 logger.warning("waiting for %s reason=%s", service, error)
         await asyncio.sleep(RETRY_INTERVAL_S)

@@ -25,6 +25,7 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class SocketServer:
         self._accepted_count = 0
         self._in_process_count = 0  # these connections have negative ids
         self._rejected_count = 0
-        self._is_rejection_log_suppressed = False
+        self._rejection_log = LogRateLimiter(REJECTION_LOG_INTERVAL_MS)
         self._all_closed_future: asyncio.Future[None] | None = None
 
     @property
@@ -375,10 +376,8 @@ class SocketServer:
     ) -> None:
         """Count a rejected connection, logging at most once per interval."""
         self._rejected_count += 1
-        if self._is_rejection_log_suppressed:
+        if not self._rejection_log.allow(self._scheduler.now_ms()):
             return
-        self._is_rejection_log_suppressed = True
-        self._scheduler.call_later(REJECTION_LOG_INTERVAL_MS, self._resume_rejection_log)
         logger.warning(
             "%s listener=%s peer=%s limit=%s total_refused=%d",
             event,
@@ -387,9 +386,6 @@ class SocketServer:
             limit,
             self._rejected_count,
         )
-
-    def _resume_rejection_log(self) -> None:
-        self._is_rejection_log_suppressed = False
 
     def reclaim_resources(self) -> None:
         """Close stalled connections and release idle buffers. Call about once per second."""

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.stats import RemoteStats
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 
@@ -55,7 +56,7 @@ class ReadErrorReporter:
         self._stats = stats
         self._now_s = now_s
         self._damage: dict[tuple[TopicIdPartition, int], _Damage] = {}
-        self._next_log_s: dict[int, float] = {}  # by log level
+        self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
     def on_failure(self, partition: Partition, segment: RemoteSegment, number: int, error: RemoteStorageError) -> None:
         """Report that the index or a chunk of a readable segment could not be downloaded or verified.
@@ -109,6 +110,5 @@ class ReadErrorReporter:
         self._stats.damaged_segments.pop(key, None)
 
     def _log(self, level: int, event: str, key: tuple[TopicIdPartition, int], reason: str) -> None:
-        if self._now_s() >= self._next_log_s.get(level, 0.0):
-            self._next_log_s[level] = self._now_s() + LOG_INTERVAL_S
+        if self._failure_log.allow(self._now_s(), level):
             logger.log(level, "%s partition=%s base_offset=%d reason=%s", event, *key, reason)

@@ -1,4 +1,4 @@
-"""Timers, periodic jobs and cooperative time slicing on the event loop.
+"""Timers and periodic jobs on the event loop.
 
 Event loop time is monotonic, so wall clock changes do not affect timers.
 """
@@ -20,36 +20,8 @@ ITEMS_PER_YIELD = 64
 Each yield lets the generator's caller check whether it has blocked the event loop for too long.
 """
 
-TIME_SLICE_NS = 1_000_000
-"""How long a loop over many items may block the event loop before it yields."""
-ITEMS_PER_CLOCK_CHECK = 32
 
 logger = logging.getLogger(__name__)
-
-
-class TimeSlice:
-    """Yields to the event loop after each 1 ms of a long scan.
-
-    Args:
-        monotonic_ns: Returns monotonic time in nanoseconds.
-    """
-
-    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
-        self._monotonic_ns = monotonic_ns
-        self._item_count = 0
-        self._deadline_ns = monotonic_ns() + TIME_SLICE_NS
-
-    async def count_item_and_maybe_yield(self) -> None:
-        """Count one cheap item, and call `maybe_yield` every ITEMS_PER_CLOCK_CHECK items."""
-        self._item_count += 1
-        if self._item_count % ITEMS_PER_CLOCK_CHECK == 0:
-            await self.maybe_yield()
-
-    async def maybe_yield(self) -> None:
-        """Yield if the time slice is used up. Call after an expensive item or a batch of cheap ones."""
-        if self._monotonic_ns() >= self._deadline_ns:
-            await asyncio.sleep(0)
-            self._deadline_ns = self._monotonic_ns() + TIME_SLICE_NS
 
 
 class Scheduler:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator
-from time import monotonic_ns
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, TypeVar
 
 from odradek.broker.runtime.tasks import start_inline
@@ -13,30 +13,54 @@ from odradek.broker.runtime.tasks import start_inline
 T = TypeVar("T")
 
 SLICE_NS = 2_000_000
+"""How long a request may block the event loop before it yields."""
+SCAN_SLICE_NS = 1_000_000
+"""The same for periodic scans and monitoring, which should disturb requests less."""
 MIN_STEPS = 8
 MAX_SUSPENDED_CALLS = 1_024
 
 
 class TimeSlice:
-    """Decides when a loop yields with `await asyncio.sleep(0)`. A loop of a few steps never reads the clock."""
+    """Decides when a loop yields with `await asyncio.sleep(0)`.
 
-    __slots__ = ("_end_ns", "_step_count")
+    By default, timing begins after MIN_STEPS, so that a request with a few items never reads the clock or yields.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_duration_ns", "_end_ns", "_monotonic_ns", "_untimed_steps")
+
+    def __init__(self, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._duration_ns = SLICE_NS
+        self._untimed_steps = MIN_STEPS - 1
         self._end_ns = 0
-        self._step_count = 0
+
+    @classmethod
+    def for_scan(cls, monotonic_ns: Callable[[], int]) -> TimeSlice:
+        """Return a time slice of SCAN_SLICE_NS that begins immediately, because one step may be expensive."""
+        time_slice = cls(monotonic_ns)
+        time_slice._duration_ns, time_slice._untimed_steps = SCAN_SLICE_NS, 0
+        time_slice._begin()
+        return time_slice
 
     def step(self) -> bool:
-        """Count one step, and return whether it ends the slice. The next slice begins automatically."""
-        self._step_count += 1
-        if self._step_count < MIN_STEPS:
-            return False
-        if not self._end_ns:
-            self._end_ns = monotonic_ns() + SLICE_NS
-        elif monotonic_ns() >= self._end_ns:
+        """Count one step, and return whether it ends the time slice. The next one begins automatically."""
+        if self._untimed_steps:
+            self._untimed_steps -= 1
+        elif not self._end_ns:
+            self._begin()
+        elif self._monotonic_ns() >= self._end_ns:
             self._end_ns = 0
             return True
         return False
+
+    async def maybe_yield(self) -> None:
+        """Count one step, and yield to the event loop if it ends the time slice."""
+        if self.step():
+            await asyncio.sleep(0)
+            self._begin()
+
+    def _begin(self) -> None:
+        self._end_ns = self._monotonic_ns() + self._duration_ns
 
 
 def iter_snapshot(items: Iterable[T]) -> Iterator[T]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.storage.limits import ResourceLimit
 
 Usage = tuple[ResourceLimit, int]
@@ -52,7 +52,7 @@ class UsageMeter:
             return
         # Applying differences preserves what requests acquire during the measurement.
         corrections = {limit: -limit.used for limit in self._previous}
-        time_slice = TimeSlice(self._monotonic_ns)
+        time_slice = TimeSlice.for_scan(self._monotonic_ns)
         self._remaining_bytes = 0
         for limit, amount in self._measure():
             corrections[limit] += amount

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from odradek.broker.security.acl import Permission
 from odradek.protocol.api_keys import ApiKey
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger = logging.getLogger("odradek.audit")
 
@@ -71,8 +72,7 @@ class AuditLog:
         self.recent_denials: deque[Denial] = deque(maxlen=MAX_RECENT_EVENTS)
         self.recent_failed_logins: deque[FailedLogin] = deque(maxlen=MAX_RECENT_EVENTS)
         self._monotonic_ns = monotonic_ns
-        self._second = -1
-        self._logged_in_second: Counter[str] = Counter()
+        self._rate_limiter = LogRateLimiter(1, burst=MAX_EVENTS_PER_SECOND)
         self._suppressed: Counter[str] = Counter()  # since the last logged event of each type
 
     def record_login(
@@ -177,15 +177,10 @@ class AuditLog:
         """Return whether an event's level is enabled and its rate limit permits another line."""
         if not logger.isEnabledFor(level):
             return False
-        second = self._monotonic_ns() // 1_000_000_000
-        if second != self._second:
-            self._second = second
-            self._logged_in_second.clear()
-        if self._logged_in_second[event] >= MAX_EVENTS_PER_SECOND:
+        if not self._rate_limiter.allow(self._monotonic_ns() // 1_000_000_000, event):
             self._suppressed[event] += 1
             self.suppressed_count += 1
             return False
-        self._logged_in_second[event] += 1
         return True
 
     def _write(self, level: int, event: str, **fields: str) -> None:

@@ -22,6 +22,7 @@ from odradek.broker.server.components import MaintenanceComponents, RuntimeCompo
 from odradek.broker.server.remote_reader import create_remote_reader
 from odradek.config.builders import build_remote_log_manager_config
 from odradek.storage.dirs.manager import normalize_path
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger: Final = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class RemoteComponents:
         self._storage = storage
         self._maintenance = maintenance
         self._manager: RemoteLogManager | None = None  # created by `load`
-        self._next_snapshot_warning_ns = runtime.clock.monotonic_ns()
+        self._snapshot_log = LogRateLimiter(SNAPSHOT_WARNING_INTERVAL_NS)
         self.stats = RemoteStats()
         self.store = ObjectStore(
             runtime.static_resolver.get("odradek.object.store.url"),
@@ -116,8 +117,7 @@ class RemoteComponents:
         if not has_unread_deletions and (self._manager is None or not self._manager.has_pending_removals):
             return True
         failure, now_ns = self.catalog.failure, self._runtime.clock.monotonic_ns()
-        if failure is not None and now_ns >= self._next_snapshot_warning_ns:
-            self._next_snapshot_warning_ns = now_ns + SNAPSHOT_WARNING_INTERVAL_NS
+        if failure is not None and self._snapshot_log.allow(now_ns):
             logger.warning("metadata snapshot postponed until a tiered topic's deletion is recorded reason=%s", failure)
         return False
 

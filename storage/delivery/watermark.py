@@ -35,6 +35,7 @@ from odradek.storage.delivery.timestamp_scan import (
     scan_until_pending,
     verify_largest_timestamp,
 )
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import CorruptIndex, DiskBusy, InvalidTimestamp
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.segment import LogSegment, TimeIndexState
@@ -91,11 +92,11 @@ class DeliveryTracker:
 
     __slots__ = (
         "_cursor",
+        "_expired_batch_log",
         "_largest_timestamp",
         "_lateness_scan_ranges",
         "_log",
         "_measured_offset",
-        "_next_warning_ms",
         "_pending_since_ms",
         "_previous_cutoff_ms",
         "has_read_error",
@@ -118,7 +119,7 @@ class DeliveryTracker:
         self._measured_offset = 0  # the current advance has reported lateness below this offset
         self._lateness_scan_ranges: list[ReleasedRange] = []  # released without reading each batch
         self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
-        self._next_warning_ms = 0  # rate-limits the warning about expired batches
+        self._expired_batch_log = LogRateLimiter(EXPIRED_BATCH_WARNING_INTERVAL_MS)
         # set by a failed scan and cleared by a successful one, so that the error is logged only once
         self.has_read_error = False
 
@@ -447,8 +448,7 @@ class DeliveryTracker:
         has no timestamp.
         """
         config = self._log.config
-        if max_timestamp >= 0 and config.is_delete and now_ms >= self._next_warning_ms:
-            self._next_warning_ms = now_ms + EXPIRED_BATCH_WARNING_INTERVAL_MS
+        if max_timestamp >= 0 and config.is_delete and self._expired_batch_log.allow(now_ms):
             logger.warning(
                 "delivery time is past retention, records may be deleted unread; check that the timestamp is in "
                 "epoch milliseconds, not in seconds or a relative delay partition=%s time=%s retention_ms=%d",

@@ -16,6 +16,7 @@ from odradek.broker.background.cleaner.child import CleanerWorker
 from odradek.storage.compaction.plan import DirtyRange
 from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningStats, CleaningTask
 from odradek.storage.env.clock import Rng
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
@@ -175,7 +176,8 @@ class CleaningPass:
         self.install_task: asyncio.Task[None] | None = None  # set with the first finished group
         self.install_failure: StorageFailure | None = None
         self.done = asyncio.Event()  # set once the pass no longer accesses the log
-        self._last_logged_ns = now_ns
+        self._progress_log = LogRateLimiter(PROGRESS_LOG_INTERVAL_NS)
+        self._progress_log.allow(now_ns)  # a short pass logs no progress
 
     def abort(self, reason: str) -> None:
         """Kill the child process. The remaining `.cleaned` files are removed before `done` is set."""
@@ -226,9 +228,8 @@ class CleaningPass:
     def record_progress(self, progress: CleaningProgress, now_ns: int) -> None:
         """Store a progress report and log it at most every ten seconds."""
         self.progress = progress
-        if now_ns - self._last_logged_ns < PROGRESS_LOG_INTERVAL_NS:
+        if not self._progress_log.allow(now_ns):
             return
-        self._last_logged_ns = now_ns
         bytes_per_second = progress.bytes_read * 1e9 / max(now_ns - self.started_ns, 1)
         remaining_bytes = self.remaining_bytes
         logger.info(

@@ -51,7 +51,6 @@ MAX_CONCURRENT_SWAPS = 8
 Concurrent swaps share their fsyncs of the metadata log and the log directories, but a higher limit would pause each
 partition's appends for longer.
 """
-REPEATED_ERROR_LOG_INTERVAL_NS = 60_000_000_000
 """Minimum interval between log messages for the same error."""
 
 logger = logging.getLogger(__name__)
@@ -409,8 +408,7 @@ class AlterLogDirsManager:
         now_ns = self.monotonic_ns()
         move.retry_at_ns = now_ns + self._config.backoff_ms * 1_000_000
         message = str(failure)
-        if message != move.last_error or now_ns - move.error_logged_ns >= REPEATED_ERROR_LOG_INTERVAL_NS:
-            move.error_logged_ns = now_ns
+        if move.error_log.allow(now_ns) or message != move.last_error:
             logger.warning("move delayed by error topic=%s partition=%d reason=%s", *move.tp, message)
         move.last_error = message or type(failure).__name__
         if self._moves.get(move.tp) is move:

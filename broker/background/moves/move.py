@@ -18,11 +18,13 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.registry import FutureLog
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.copier import CopyStep, LogCopier
 
 logger = logging.getLogger(__name__)
 
+REPEATED_ERROR_LOG_INTERVAL_NS = 60_000_000_000
 PROGRESS_LOG_INTERVAL_NS = 10_000_000_000
 RATE_WINDOW_NS = 10_000_000_000
 RATE_SAMPLES = 10
@@ -55,10 +57,11 @@ class LogDirMove:
         self.is_busy = False  # a copy step or the swap is running
         self.is_committing = False  # the swap has begun to update the metadata, so the move can no longer be cancelled
         self.last_error = ""  # empty if the last attempt succeeded
-        self.error_logged_ns = 0
+        self.error_log = LogRateLimiter(REPEATED_ERROR_LOG_INTERVAL_NS)
         self.stop_reason = ""  # set once, when the move is stopped
         self.finished = asyncio.Event()  # set once the move no longer accesses the future log
-        self._progress_logged_ns = now_ns
+        self._progress_log = LogRateLimiter(PROGRESS_LOG_INTERVAL_NS)
+        self._progress_log.allow(now_ns)  # a short move logs no progress
         self._rate_samples: deque[tuple[int, int]] = deque([(now_ns, 0)], maxlen=RATE_SAMPLES)  # (time, copied bytes)
 
     # --- state ---
@@ -128,8 +131,7 @@ class LogDirMove:
         """Sample the copy rate and log progress at most every ten seconds."""
         if now_ns - self._rate_samples[-1][0] >= RATE_WINDOW_NS // RATE_SAMPLES:
             self._rate_samples.append((now_ns, self.copier.copied_bytes))
-        if now_ns - self._progress_logged_ns >= PROGRESS_LOG_INTERVAL_NS:
-            self._progress_logged_ns = now_ns
+        if self._progress_log.allow(now_ns):
             self._report_progress(now_ns)
 
     # --- logging ---

@@ -28,6 +28,7 @@ from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import (
     CorruptRemoteObject,
     DiskFull,
@@ -93,7 +94,7 @@ class LogHydrator:
         self._background_slots = asyncio.Semaphore(MAX_BACKGROUND_LOGS)
         self._in_progress: set[OwnedPartition] = set()
         self._damaged: set[PartitionLog] = set()
-        self._next_warning_s = 0.0
+        self._failure_log = LogRateLimiter(MAX_BACKOFF_S)
         self.downloaded_bytes = 0
         self.failure_count = 0
 
@@ -161,8 +162,7 @@ class LogHydrator:
             if isinstance(error, DamagedSegment) and log not in self._damaged:
                 self._damaged.add(log)
                 logger.error("cannot hydrate a damaged remote segment partition=%s reason=%s", log.tp, error)
-            elif (now_s := asyncio.get_running_loop().time()) >= self._next_warning_s:
-                self._next_warning_s = now_s + MAX_BACKOFF_S
+            elif self._failure_log.allow(asyncio.get_running_loop().time()):
                 logger.warning("hydration failed partition=%s reason=%s", log.tp, error)
             return False
 

@@ -24,6 +24,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.errors import describe_error
 from odradek.broker.security.sasl_client import SaslLogin
 from odradek.protocol.api_keys import ApiKey
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -115,7 +116,7 @@ class PeerClient:
         self._image = image
         self._run_in_executor = run_in_executor
         self._peers: dict[int, _Peer] = {}
-        self._next_log_s: dict[tuple[int, str], float] = {}  # by node id and event
+        self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
         self._is_closed = False
         self.request_count = 0
         self.failure_count = 0
@@ -164,9 +165,7 @@ class PeerClient:
 
     def _report(self, level: int, event: str, node_id: int, reason: str) -> None:
         self.failure_count += 1
-        now_s = time.monotonic()
-        if now_s >= self._next_log_s.get((node_id, event), 0.0):
-            self._next_log_s[node_id, event] = now_s + LOG_INTERVAL_S
+        if self._failure_log.allow(time.monotonic(), (node_id, event)):
             logger.log(level, "%s node_id=%d listener=%s reason=%s", event, node_id, self._listener_name, reason)
 
     def _get_peer(self, node_id: int) -> _Peer:

@@ -19,6 +19,7 @@ from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.broker.runtime.backoff import Backoff
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -92,7 +93,7 @@ class TransactionMarkerSender:
         self._partition_exists = exists
         self._time_source = time_source
         self._backoffs: set[ExponentialBackoff] = set()
-        self._next_log_ms: dict[ErrorCode, float] = {}
+        self._failure_log = LogRateLimiter(LOG_INTERVAL_MS)
 
     @property
     def retrying_count(self) -> int:
@@ -174,8 +175,7 @@ class TransactionMarkerSender:
                     # The partition rejects the marker's producer epoch as stale. This means that the marker was already
                     # written before the coordinator restarted.
                     return True
-                if (now_ms := self._time_source.now_ms()) >= self._next_log_ms.get(code, now_ms):
-                    self._next_log_ms[code] = now_ms + LOG_INTERVAL_MS
+                if self._failure_log.allow(self._time_source.now_ms(), code):
                     logger.warning(
                         "failed to write transaction marker, retrying transactional_id=%s partition=%s error=%s",
                         transactional_id, tp, code.name,

@@ -51,6 +51,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -103,7 +104,7 @@ class Controller(ABC):
         self._publishers = MetadataPublishers()
         self._failure: BaseException | None = None
         self._started = False
-        self._next_auto_create_warning_ns = clock.monotonic_ns()
+        self._auto_create_log = LogRateLimiter(AUTO_CREATE_WARNING_INTERVAL_NS)
         self.image = MetadataImage("")
         self.damaged_partitions: frozenset[TopicPartition] = frozenset()
 
@@ -306,9 +307,8 @@ class Controller(ABC):
             for result in results
             if not isinstance(result.error, (NoneType, ThrottlingQuotaExceeded, TopicAlreadyExists))
         ]
-        if failed and (now_ns := self._clock.monotonic_ns()) >= self._next_auto_create_warning_ns:
+        if failed and self._auto_create_log.allow(self._clock.monotonic_ns()):
             # Clients only see an unknown topic, so the log is the only place that has the cause.
-            self._next_auto_create_warning_ns = now_ns + AUTO_CREATE_WARNING_INTERVAL_NS
             config = self._topic_policy.broker_config
             logger.warning(
                 "cannot auto-create topic topic=%s default.replication.factor=%d num.partitions=%d reason=%s",

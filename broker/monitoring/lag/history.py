@@ -18,7 +18,7 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.storage.env.clock import Clock
 
 if TYPE_CHECKING:
@@ -211,7 +211,10 @@ class LagHistory:
                 by_topic = share_positions[group_id] = {}
                 for row in rows:
                     by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
-        end_offsets, time_slice = EndOffsets(self._partitions, self._peers), TimeSlice(self._clock.monotonic_ns)
+        end_offsets, time_slice = (
+            EndOffsets(self._partitions, self._peers),
+            TimeSlice.for_scan(self._clock.monotonic_ns),
+        )
         now_ms, series_count, partition_count = self._clock.now_ms(), 0, 0
         histories, uncommitted = {}, {}
         for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
@@ -232,7 +235,7 @@ class LagHistory:
                 topics = uncommitted[group.group_id] = self._sample_uncommitted(group, image, end_offsets, now_ms)
                 series_count += len(topics)
                 await time_slice.maybe_yield()
-            await time_slice.count_item_and_maybe_yield()
+            await time_slice.maybe_yield()
         self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count
 
     def _sample_uncommitted(

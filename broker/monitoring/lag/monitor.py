@@ -15,7 +15,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.clock import Clock
 
@@ -108,7 +108,7 @@ class LagMonitor:
             await self._peers.refresh(image, shards)
         peers = {} if self._peers is None else self._peers.partitions
         cache = self._timestamp_cache
-        maybe_yield = TimeSlice(self._clock.monotonic_ns).maybe_yield
+        maybe_yield = TimeSlice.for_scan(self._clock.monotonic_ns).maybe_yield
         collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms, maybe_yield)
         cache.begin_refresh()
         await collector.collect_groups(shards)

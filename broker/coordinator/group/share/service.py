@@ -33,6 +33,7 @@ from odradek.broker.coordinator.share.persister import Persister, ShareStateErro
 from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +94,7 @@ class ShareGroupService:
     ) -> None:
         self._execute = execute
         self._flush = flush
-        self._next_warning_s = 0.0
+        self._failure_log = LogRateLimiter(WARNING_INTERVAL_S)
         self._tasks = tasks
         self._persister = persister
         self._list_end_offsets = list_end_offsets
@@ -152,8 +153,7 @@ class ShareGroupService:
                 for failure in (await self._initialize(group_id, start_offsets, epoch)).values():
                     raise failure
         except CoordinatorError as error:  # the next heartbeat retries
-            if (now_s := asyncio.get_running_loop().time()) >= self._next_warning_s:
-                self._next_warning_s = now_s + WARNING_INTERVAL_S
+            if self._failure_log.allow(asyncio.get_running_loop().time()):
                 logger.warning("share-partition initialization failed group=%s error=%r", group_id, error)
         finally:
             self._changes.pop(group_id).set()

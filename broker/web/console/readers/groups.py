@@ -19,8 +19,7 @@ from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
-from odradek.broker.runtime.scheduler import TimeSlice
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
 from odradek.broker.web.server import HttpError, HttpUser
@@ -67,12 +66,12 @@ async def read_groups(
         return [], LOADING_REASON
     end_offsets = await _refresh_end_offsets(components, coordinators)
     is_visible = cache(lambda name: topic in (None, name) and user.is_authorized(TOPIC_DESCRIBE, name))
-    time_slice = TimeSlice(components.clock.monotonic_ns)
+    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
     rows: list[tuple[AnyGroup, GroupRow]] = []
     share_groups: list[AnyGroup] = []
     for shard in coordinators.groups.shards():
         for group in list(shard.all_groups()):
-            await time_slice.count_item_and_maybe_yield()
+            await time_slice.maybe_yield()
             if not user.is_authorized(GROUP_DESCRIBE, group.group_id):
                 continue
             if group.group_type == SHARE_GROUP_TYPE:
@@ -232,7 +231,7 @@ async def read_record_timestamps(
             entry.request(next_offset)
             lookups.append((entry, next_offset))
     try:
-        await timestamps.end_refresh(TimeSlice(monotonic_ns).maybe_yield)
+        await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
         await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
     finally:
         await timestamps.close()

@@ -15,7 +15,7 @@ from odradek.broker.metadata.image import NO_LEADER, PartitionImage, TopicImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
-from odradek.broker.runtime.scheduler import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.console.model import (
     DeliverySummary,
@@ -122,17 +122,17 @@ async def _read_topics(
 ) -> list[TopicRow]:
     """Build the topic rows. Also add each partition to the two counters and to `delivery_summary_builder`."""
     rows = []
-    time_slice = TimeSlice(components.clock.monotonic_ns)
+    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
     for topic in tuple(topics):
         if not user.is_authorized(TOPIC_DESCRIBE, topic.name):
-            await time_slice.count_item_and_maybe_yield()
+            await time_slice.maybe_yield()
             continue
         offline_count = elsewhere_count = segment_count = topic_size_bytes = record_count = 0
         pending_count: int | None = None
         remote_size_bytes: int | None = None
         copy_lag_bytes: int | None = None
         for index in range(len(topic.partitions)):
-            await time_slice.count_item_and_maybe_yield()
+            await time_slice.maybe_yield()
             partition = components.partitions.find((topic.name, index))
             if partition is None:
                 if _is_led_elsewhere(components, topic.partitions[index]):
@@ -234,11 +234,11 @@ async def read_topic(components: MonitoredComponents, user: HttpUser, name: str)
     )
     if topic is None or not totals:
         return None
-    time_slice = TimeSlice(components.clock.monotonic_ns)
+    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
     rows = []
     shows_log_dirs = user.may_describe_cluster()
     for index, partition_image in enumerate(topic.partitions):
-        await time_slice.count_item_and_maybe_yield()
+        await time_slice.maybe_yield()
         row = _build_partition_row(components, name, index, partition_image)
         rows.append(row if shows_log_dirs or not row.log_dir else row._replace(log_dir=None))
     groups, groups_error = await read_groups(components, user, name)

@@ -1,8 +1,30 @@
 """Iteration that does not block the event loop."""
 
+import asyncio
 import weakref
+from itertools import count
 
-from odradek.broker.runtime.slicing import iter_snapshot
+import pytest
+
+from odradek.broker.runtime.slicing import MIN_STEPS, SCAN_SLICE_NS, SLICE_NS, TimeSlice, iter_snapshot
+
+
+def test_request_is_timed_after_its_first_steps() -> None:
+    time_slice = TimeSlice(count(0, SLICE_NS).__next__)
+    assert [time_slice.step() for _ in range(MIN_STEPS + 3)] == [False] * MIN_STEPS + [True, False, True]
+
+
+@pytest.mark.parametrize(("step_ns", "expected"), [(0, 0), (SCAN_SLICE_NS // 10, 10), (SCAN_SLICE_NS, 100)])
+async def test_scan_yields_after_each_time_slice(step_ns: int, expected: int) -> None:
+    now_ns = yield_count = 0
+    time_slice = TimeSlice.for_scan(lambda: now_ns)
+    for _ in range(100):
+        now_ns += step_ns
+        other_work = asyncio.Event()
+        asyncio.get_running_loop().call_soon(other_work.set)
+        await time_slice.maybe_yield()
+        yield_count += other_work.is_set()
+    assert yield_count == expected
 
 
 def test_snapshot_releases_each_item_in_turn() -> None:
