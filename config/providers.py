@@ -91,7 +91,7 @@ def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str,
 
 
 def _read_property(path: str, key: str) -> str | None:
-    value = read_properties(path).get(key)
+    value = read_properties(path, trim=False).get(key)
     return None if value is None else value.text
 
 

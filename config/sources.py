@@ -7,16 +7,17 @@ and "___", "__" and "_" become "-", "_" and ".". The image's JVM and tool variab
 
 Command-line overrides are split at the first equals sign.
 
-Mirrors java.util.Properties.load, kafka.docker.KafkaDockerWrapper and kafka.Kafka --override.
+Mirrors kafka.docker.KafkaDockerWrapper and kafka.Kafka --override.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from os.path import basename
 from typing import NamedTuple
 
+from odradek._properties import MalformedEscape, parse_properties
 from odradek.config.errors import InvalidConfig
 
 
@@ -45,11 +46,12 @@ _NON_CONFIG_VARIABLES = frozenset(
 _NON_CONFIG_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
 
 
-def read_properties(path: str) -> ConfigLayer:
+def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
     """Read a Java properties file. Blocks on disk.
 
     Args:
         path: File to read.
+        trim: Whether to remove trailing whitespace from values, as Kafka does when it parses a config.
 
     Returns:
         Values by key, with file:line origins.
@@ -66,31 +68,14 @@ def read_properties(path: str) -> ConfigLayer:
         text = data.decode("utf-8")
     except UnicodeDecodeError:
         text = data.decode("latin-1")
-    return parse_properties(text, basename(path))
-
-
-def parse_properties(text: str, file_name: str) -> ConfigLayer:
-    """Parse Java properties syntax.
-
-    Args:
-        text: File contents.
-        file_name: Name to use in origins.
-
-    Returns:
-        Values by key, with file:line origins.
-
-    Raises:
-        InvalidConfig: A Unicode escape is incomplete.
-    """
-    values = {}
-    for line_number, line in _logical_lines(text):
-        origin = f"{file_name}:{line_number}"
-        try:
-            key, value = map(_unescape, _split_key_value(line))
-        except InvalidConfig as error:
-            raise InvalidConfig(f"{error.message} in a properties file ({origin})") from error
-        values[key] = SourcedValue(value.rstrip(), origin)
-    return values
+    name = basename(path)
+    try:
+        return {
+            key: SourcedValue(value.rstrip() if trim else value, f"{name}:{line_number}")
+            for key, value, line_number in parse_properties(text)
+        }
+    except MalformedEscape as error:
+        raise InvalidConfig(f"{error} in a properties file ({name}:{error.line_number})") from error
 
 
 def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
@@ -138,58 +123,3 @@ def parse_overrides(overrides: Iterable[str]) -> ConfigLayer:
             raise InvalidConfig(f"Invalid value for option --override number {number}: expected key=value")
         values[name.strip()] = SourcedValue(text.strip(), "--override")
     return values
-
-
-_WHITESPACE = " \t\f"
-
-
-def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield (first line number, content) with continuation lines joined, comments and blank lines left out."""
-    pending = ""
-    first_line_number = 0
-    for line_number, raw in enumerate(re.split(r"\r\n|\n|\r", text), start=1):
-        line = raw.lstrip(_WHITESPACE)
-        if not pending:
-            if not line or line[0] in "#!":
-                continue
-            first_line_number = line_number
-        backslashes = len(line) - len(line.rstrip("\\"))
-        if backslashes % 2:
-            # An odd number of trailing backslashes continues the line. Each pair is one escaped backslash.
-            pending += line[:-1]
-            first_line_number = first_line_number or line_number
-            continue
-        yield first_line_number, pending + line
-        pending = ""
-    if pending:
-        yield first_line_number, pending
-
-
-def _split_key_value(line: str) -> tuple[str, str]:
-    """Split at the first unescaped "=", ":" or whitespace. Whitespace may be followed by one "=" or ":"."""
-    position = 0
-    while position < len(line) and line[position] not in "=:" + _WHITESPACE:
-        position += 2 if line[position] == "\\" else 1
-    key, rest = line[:position], line[position:].lstrip(_WHITESPACE)
-    if rest[:1] in ("=", ":"):
-        rest = rest[1:].lstrip(_WHITESPACE)
-    return key, rest
-
-
-_ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_CONTROL_CHARACTER_ESCAPES = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-
-
-def _unescape(text: str) -> str:
-    if "\\" not in text:
-        return text
-    return _ESCAPE.sub(_replace_escape, text)
-
-
-def _replace_escape(match: re.Match[str]) -> str:
-    escaped = match.group(1)
-    if escaped == "u":
-        raise InvalidConfig(r"Malformed \uxxxx encoding")
-    if len(escaped) == 5:
-        return chr(int(escaped[1:], 16))
-    return _CONTROL_CHARACTER_ESCAPES.get(escaped, escaped)

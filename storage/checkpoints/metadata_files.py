@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import json
 import os.path
-import re
 from typing import NamedTuple
 
+from odradek._properties import format_properties, parse_properties
 from odradek.protocol.uuids import format_uuid, parse_uuid
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_bounded, replace_file
 from odradek.storage.env.fs import FileSystem
@@ -176,12 +176,11 @@ def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProper
     Raises:
         OSError: The file could not be replaced.
     """
-    escaped_id = re.sub(r"[^!-~]|\\", lambda match: f"\\u{ord(match[0]):04x}", properties.cluster_id)
-    lines = [f"cluster.id={escaped_id}"]
+    fields = {"cluster.id": properties.cluster_id}
     if properties.directory_id is not None:
-        lines.append(f"directory.id={format_uuid(properties.directory_id)}")
-    lines += [f"node.id={properties.node_id}", "version=1", ""]
-    replace_file(fs, os.path.join(directory, META_PROPERTIES), "\n".join(lines).encode("ascii"))
+        fields["directory.id"] = format_uuid(properties.directory_id)
+    fields |= {"node.id": str(properties.node_id), "version": "1"}
+    replace_file(fs, os.path.join(directory, META_PROPERTIES), format_properties(fields))
 
 
 def _read_if_exists(fs: FileSystem, path: str) -> bytes:
@@ -192,10 +191,4 @@ def _read_if_exists(fs: FileSystem, path: str) -> bytes:
 
 
 def _parse_properties(content: bytes) -> dict[str, str]:
-    """Parse the subset of the syntax that Java's Properties.store writes for printable values."""
-    entries = re.findall(r"(?m)^[ \t]*([\w.]+)[ \t]*[=:](.*)", content.decode("latin-1"))
-    return {name: re.sub(r"\\u(.{4})|\\(.)", _unescape, value.strip()) for name, value in entries}
-
-
-def _unescape(match: re.Match[str]) -> str:
-    return match[2] or chr(int(match[1], 16))
+    return {entry.key: entry.value for entry in parse_properties(content.decode("latin-1"))}

@@ -12,6 +12,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+from odradek._properties import MalformedEscape, parse_properties
 from odradek.broker.api.telemetry.otlp import MalformedMetricsError, decode_data_points
 from odradek.broker.coordinator.group import consumer_protocol
 from odradek.broker.coordinator.group import records as group_records
@@ -22,8 +23,6 @@ from odradek.broker.tools.offline.dump.decoders import (
     transaction_record_types,
 )
 from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
-from odradek.config.errors import InvalidConfig
-from odradek.config.sources import parse_properties
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -181,7 +180,7 @@ def _file_decoders() -> list[tuple[Callable[[bytes], object], type[Exception], l
             CorruptCheckpoint,
             [b"version=1\nnode.id=1\ncluster.id=a\ndirectory.id=" + uuid],
         ),
-        (lambda data: parse_properties(data.decode("latin-1"), "path"), InvalidConfig, [b"#a\nb=\\u0041\\\n c\nd:e"]),
+        (lambda data: list(parse_properties(data.decode("latin-1"))), MalformedEscape, [b"#a\nb=\\u0041\\\n c\nd:e"]),
     ]
 
 

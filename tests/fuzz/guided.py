@@ -26,7 +26,7 @@ _MODULES = {
         "otlp",
         "storage.checkpoints",
         "producers.snapshot",
-        "config.sources",
+        "_properties",
     ),
     "remote": ("storage.remote", "stored.framing", "tiered.plan"),
     "sasl": ("security.sasl", "security.mechanisms", "security.scram", "security.oauth", "protocol.headers"),

@@ -46,7 +46,7 @@ def test_meta_properties_use_java_escapes(tmp_path: Path) -> None:
     fs, path = PosixFileSystem(), str(tmp_path)
     (tmp_path / "meta.properties").write_text("#\nnode.id=1\ncluster.id=" + PADDED_ID.replace("=", r"\="))
     assert read_meta_properties(fs, path).cluster_id == PADDED_ID
-    write_meta_properties(fs, path, properties := MetaProperties("é \\:", 1, None))
+    write_meta_properties(fs, path, properties := MetaProperties(" é \\:\U0001f600 ", 1, None))
     assert read_meta_properties(fs, path) == properties
 
 

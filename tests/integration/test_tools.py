@@ -189,6 +189,13 @@ def test_malformed_line_fails_after_sending_earlier_lines(bootstrap: str, topic:
     assert sum(end_offsets(bootstrap, topic)) == 1
 
 
+def test_separator_in_a_properties_file_may_end_with_whitespace(bootstrap: str, topic: str, tmp_path) -> None:
+    (path := tmp_path / "format").write_text("parse.key=true\nprint.key=true\nkey.separator=, \n")
+    assert produce(bootstrap, b"a,b, c\n", "--topic", topic, "--reader-config", str(path)).returncode == 0
+    options = ("--topic", topic, "--from-beginning", "--max-messages", "1", "--formatter-config", str(path))
+    assert cli.run("consume", *options, bootstrap=bootstrap) == "a,b, c\n"
+
+
 def test_rejected_records_are_counted_and_others_delivered(bootstrap: str, topic: str) -> None:
     cli.run("configs", "--alter", "--topic", topic, "--add-config", "max.message.bytes=500", bootstrap=bootstrap)
     lines = [b"small"] * 50 + [b"x" * 600] + [b"small"] * 50

@@ -1,48 +1,42 @@
-"""The parser reads any output of Java's Properties.store."""
+"""Properties files are read and written as by Java, for which the javaproperties library is the oracle."""
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+import re
+
+import javaproperties
+import pytest
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from odradek.config.errors import InvalidConfig
-from odradek.config.sources import parse_properties
+from odradek._properties import MalformedEscape, format_properties, parse_properties
 
-KEYS = st.text(
-    st.characters(codec="ascii", exclude_categories=["Cc"]) | st.sampled_from("\t\n\r\f="), min_size=1, max_size=20
-)
-VALUES = st.text(st.characters(max_codepoint=0xFFFF, exclude_categories=["Cs"]), max_size=40).map(str.strip)
-ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\f": "\\f", "\\": "\\\\"}
-
-
-def escape(text, is_key):
-    """Escape like java.util.Properties: every space in a key, but only a leading space in a value."""
-    out = []
-    for position, character in enumerate(text):
-        if character in ESCAPES:
-            out.append(ESCAPES[character])
-        elif (character == " " and (is_key or position == 0)) or character in "=:#!":
-            out.append("\\" + character)
-        elif not " " <= character <= "~":
-            out.append(f"\\u{ord(character):04X}")
-        else:
-            out.append(character)
-    return "".join(out)
+SYNTAX = [*"\\\\\n\r\t\f =:#!atnu0\x0b\x85é\u2028\U0001f600", "\r\n", "\\\n", "\\u00", "\\u003D", "\\ud83d", "\\ude00"]
+FILES = st.lists(st.sampled_from(SYNTAX), max_size=30).map("".join)
+STRINGS = st.text(st.sampled_from(" \\=:#!\n\t") | st.characters(codec="utf-8"), max_size=10)
+EMPTY_CONTINUED_LINE = re.compile(r"(^|[\r\n])[ \t\f]*\\($|[\r\n])")
+"""Java allows a comment after such a line, but the oracle does not."""
 
 
-@settings(max_examples=100)
-@given(st.dictionaries(KEYS, VALUES, max_size=5))
-def test_round_trip(properties):
-    text = "#comment\n" + "".join(f"{escape(k, True)}={escape(v, False)}\n" for k, v in properties.items())
-    assert {name: value.text for name, value in parse_properties(text, "f").items()} == properties
+def parse(text: str) -> list[tuple[str, str]]:
+    return [(entry.key, entry.value) for entry in parse_properties(text)]
 
 
-@settings(max_examples=100)
-@given(st.text(max_size=200))
-def test_only_incomplete_unicode_escapes_are_rejected(text):
+@settings(max_examples=500)
+@given(FILES | st.text(max_size=50))
+def test_any_text_is_parsed_like_java(text: str) -> None:
+    assume(not EMPTY_CONTINUED_LINE.search(text))
     try:
-        values = parse_properties(text, "f").values()
-    except InvalidConfig as error:
-        assert "\\u" in text and "(f:" in str(error)
+        expected = javaproperties.loads(text, object_pairs_hook=list)
+    except javaproperties.InvalidUEscapeError:
+        with pytest.raises(MalformedEscape):
+            parse(text)
     else:
-        assert all(value.origin.startswith("f:") for value in values)
+        assert parse(text) == [tuple(part.encode("utf-8", "replace").decode() for part in pair) for pair in expected]
+
+
+@settings(max_examples=100)
+@given(st.dictionaries(STRINGS, STRINGS, max_size=5))
+def test_java_reads_what_we_write_and_vice_versa(properties: dict[str, str]) -> None:
+    assert javaproperties.loads(format_properties(properties)) == properties
+    assert dict(parse(javaproperties.dumps(properties))) == properties

@@ -116,11 +116,12 @@ def _check_security_keys(properties: Mapping[str, str]) -> Iterator[str]:
         yield "security.protocol is not set, so the connection uses neither TLS nor SASL"
 
 
-def read_property_file(path: str | None) -> dict[str, str]:
+def read_property_file(path: str | None, *, trim: bool = True) -> dict[str, str]:
     """Read a Java properties file.
 
     Args:
         path: The file to read, or None if the user did not specify one.
+        trim: Whether to remove trailing whitespace from values. It matters in a separator, for example.
 
     Returns:
         The values by property name. Empty if `path` is None.
@@ -131,6 +132,6 @@ def read_property_file(path: str | None) -> dict[str, str]:
     if path is None:
         return {}
     try:
-        return {name: value.text for name, value in read_properties(path).items()}
+        return {name: value.text for name, value in read_properties(path, trim=trim).items()}
     except InvalidConfig as error:
         raise CommandError(error.message) from error

@@ -372,7 +372,7 @@ def _create_formatter(options: Namespace) -> Callable[[ConsumerRecord], bytes]:
             " use `odradek dump-log` to inspect internal topics"
         )
     properties = {
-        **read_property_file(options.formatter_config),
+        **read_property_file(options.formatter_config, trim=False),
         **parse_key_values("--formatter-property", options.formatter_property),
     }
     for name in ("key", "value"):

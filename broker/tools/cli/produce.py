@@ -291,7 +291,7 @@ def _build_parser() -> CommandParser:
 
 def _reader_properties(options: Namespace) -> dict[str, str]:
     return {
-        **read_property_file(options.reader_config),
+        **read_property_file(options.reader_config, trim=False),
         **parse_key_values("--reader-property", options.reader_property),
     }
 

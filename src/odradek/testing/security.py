@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import tempfile
@@ -12,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from odradek._properties import format_properties
 from odradek.testing.certificates import CertificateAuthority
 
 SECURITY_PROTOCOL = "SASL_SSL"
@@ -136,9 +136,8 @@ def generate_password() -> str:
 def write_properties(directory: Path, properties: Mapping[str, str]) -> Path:
     """Write a new Java properties file that only its owner can read, and return its path."""
     descriptor, path = tempfile.mkstemp(".properties", "client-", directory)
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
-        # JSON's escapes for backslashes, control characters and non-ASCII characters are also valid here.
-        file.writelines(f"{name}={json.dumps(value)[1:-1]}\n".replace('\\"', '"') for name, value in properties.items())
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(format_properties(properties))
     return Path(path)
 
 

@@ -45,6 +45,12 @@ def test_unsupported_setting_is_rejected_unless_it_has_its_default(name: str, pr
     assert load_config(None, {}, [f"{prefix}{name}={BROKER_KEYS[name].default or ''}"]).warnings == ()
 
 
+def test_file_provider_reads_values_as_java_does(tmp_path) -> None:
+    (tmp_path / "secrets").write_text("a=\\ud83d\\ude00 \n")
+    resolver = load_config(None, {}, [*PROVIDERS, f"broker.rack=[${{file:{tmp_path}/secrets:a}}]"]).resolver
+    assert resolver.get("broker.rack") == "[\U0001f600 ]"
+
+
 def test_authorizer_keys_are_described_as_unknown_keys() -> None:
     [entry] = describe_broker(load_config(None, {}, [AUTHORIZER, "super.users=User:a"]).resolver, AUTHORIZER_KEYS)
     assert (entry.name, entry.value, entry.is_sensitive, entry.type_code) == ("super.users", None, True, 0)

@@ -5,11 +5,21 @@ from __future__ import annotations
 import pytest
 
 from odradek.config.errors import InvalidConfig
-from odradek.config.sources import parse_environment, parse_overrides, parse_properties, read_properties
+from odradek.config.sources import parse_environment, parse_overrides, read_properties
 
 
-def parse_values(text):
-    return {name: value.text for name, value in parse_properties(text, "f").items()}
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "f"
+
+
+@pytest.fixture
+def parse_values(path):
+    def parse(text, **options):
+        path.write_bytes(text.encode())
+        return {name: value.text for name, value in read_properties(str(path), **options).items()}
+
+    return parse
 
 
 @pytest.mark.parametrize(
@@ -32,31 +42,39 @@ def parse_values(text):
         (r"a=\u0041\tx\\y\q", {"a": "A\tx\\yq"}),
         ("a=1\\\n   ,2", {"a": "1,2"}),
         ("a=1\\\\\nb=2", {"a": "1\\", "b": "2"}),
+        (r"a=\ud83d\ude00", {"a": "\U0001f600"}),
+        ("a=\\ud83d\\\n \\ude00", {"a": "\U0001f600"}),
+        (r"a=\ude00\ud83dx", {"a": "??x"}),
+        ("a=é\U0001f600", {"a": "é\U0001f600"}),
+        ("\\\n#a=1", {}),
         ("a=1\\", {"a": "1"}),
         ("a=1\r\nb=2\rc=3", {"a": "1", "b": "2", "c": "3"}),
         ("a=1\na=2", {"a": "2"}),
         ("listeners=PLAINTEXT://:9092,X://h:1", {"listeners": "PLAINTEXT://:9092,X://h:1"}),
     ],
 )
-def test_java_properties_syntax(line, expected):
+def test_java_properties_syntax(parse_values, line, expected):
     assert parse_values(line) == expected
 
 
-def test_continuation_line_is_not_a_comment():
+def test_continuation_line_is_not_a_comment(parse_values):
     """Inside a continued value # is data, as in Java."""
     assert parse_values("a=1\\\n#2\nb=3") == {"a": "1#2", "b": "3"}
 
 
 @pytest.mark.parametrize("line", [r"a=\u12", r"\uxyz=1", r"a=\\\u004"])
-def test_incomplete_unicode_escape_is_rejected_with_line_number(line):
+def test_incomplete_unicode_escape_is_rejected_with_line_number(parse_values, line):
     with pytest.raises(InvalidConfig, match=r"^Malformed \\uxxxx encoding in a properties file \(f:2\)$"):
         parse_values(f"b=1\n{line}")
 
 
-def test_origin_is_the_first_line_of_the_value():
-    parsed = parse_properties("# comment\n\na=1\\\n2\nb=3", "server.properties")
-    assert parsed["a"].origin == "server.properties:3"
-    assert parsed["b"].origin == "server.properties:5"
+def test_origin_is_the_first_line_of_the_value(path):
+    path.write_text("# comment\n\na=1\\\n2\nb=3")
+    assert [value.origin for value in read_properties(str(path)).values()] == ["f:3", "f:5"]
+
+
+def test_trailing_whitespace_can_be_kept(parse_values):
+    assert parse_values("key.separator=\\t\na=, ", trim=False) == {"key.separator": "\t", "a": ", "}
 
 
 def test_file_in_latin_1(tmp_path):

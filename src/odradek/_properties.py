@@ -1,0 +1,102 @@
+"""The syntax of Java properties files, for config files and `meta.properties`.
+
+Mirrors java.util.Properties.load. A Java string consists of UTF-16 code units, so two escapes can form one character.
+A lone surrogate is read as "?", which is what Kafka sends or stores when it encodes one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+_WHITESPACE = " \t\f"
+_CONTROL_CHARACTERS = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+
+
+class MalformedEscape(ValueError):
+    """A Unicode escape lacks some of its four hexadecimal digits. Unlike the line, the number cannot be a secret."""
+
+    def __init__(self, line_number: int) -> None:
+        super().__init__(r"Malformed \uxxxx encoding")
+        self.line_number = line_number
+
+
+class Property(NamedTuple):
+    """An entry, and the number of its first line. The value keeps its trailing whitespace."""
+
+    key: str
+    value: str
+    line_number: int
+
+
+def parse_properties(text: str) -> Iterator[Property]:
+    """Yield the entries in order, including those whose key is repeated later.
+
+    Raises:
+        MalformedEscape: A Unicode escape is incomplete.
+    """
+    for line_number, line in _logical_lines(text):
+        key, value = (_unescape(part, line_number) for part in _split_key_value(line))
+        yield Property(key, value, line_number)
+
+
+def format_properties(properties: Mapping[str, str]) -> bytes:
+    """Return the content of a properties file. It is ASCII, so it does not depend on the reader's encoding."""
+    lines = (
+        re.sub(r"[^!-~]|[\\=:#!]", _escape, key) + "=" + re.sub(r"^ |[^ -~]|\\", _escape, value) + "\n"
+        for key, value in properties.items()
+    )
+    return "".join(lines).encode("ascii")
+
+
+def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield (first line number, content) with continuation lines joined, comments and blank lines left out."""
+    pending = ""
+    first_line_number = 0
+    for line_number, raw in enumerate(re.split(r"\r\n|\n|\r", text), start=1):
+        line = raw.lstrip(_WHITESPACE)
+        if not pending:
+            if not line or line[0] in "#!":
+                continue
+            first_line_number = line_number
+        backslashes = len(line) - len(line.rstrip("\\"))
+        if backslashes % 2:
+            # An odd number of trailing backslashes continues the line. Each pair is one escaped backslash.
+            pending += line[:-1]
+            continue
+        yield first_line_number, pending + line
+        pending = ""
+    if pending:
+        yield first_line_number, pending
+
+
+def _split_key_value(line: str) -> tuple[str, str]:
+    """Split at the first unescaped "=", ":" or whitespace. Whitespace may be followed by one "=" or ":"."""
+    position = 0
+    while position < len(line) and line[position] not in "=:" + _WHITESPACE:
+        position += 2 if line[position] == "\\" else 1
+    key, rest = line[:position], line[position:].lstrip(_WHITESPACE)
+    if rest[:1] in ("=", ":"):
+        rest = rest[1:].lstrip(_WHITESPACE)
+    return key, rest
+
+
+def _unescape(text: str, line_number: int) -> str:
+    def replace(match: re.Match[str]) -> str:
+        escaped = match[1]
+        if escaped == "u":
+            raise MalformedEscape(line_number)
+        return chr(int(escaped[1:], 16)) if len(escaped) == 5 else _CONTROL_CHARACTERS.get(escaped, escaped)
+
+    if "\\" not in text:
+        return text
+    code_units = re.sub(r"\\(u[0-9a-fA-F]{4}|.)", replace, text).encode("utf-16-be", "surrogatepass")
+    return code_units.decode("utf-16-be", "surrogatepass").encode("utf-8", "replace").decode()
+
+
+def _escape(match: re.Match[str]) -> str:
+    character = match[0]
+    if " " <= character <= "~":
+        return "\\" + character
+    return "\\u" + character.encode("utf-16-be", "surrogatepass").hex(" ", 2).replace(" ", "\\u")
