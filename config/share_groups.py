@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from odradek.config.durations import parse_iso_duration_ms
 from odradek.config.errors import InvalidConfig
+from odradek.config.fields import DEFAULTS, key, read_config, typed_config
 from odradek.config.keys import GROUP_KEYS
 from odradek.config.resolver import ConfigResolver
 
@@ -51,14 +52,19 @@ class PerShareGroupConfig(NamedTuple):
         return parse_iso_duration_ms(self.auto_offset_reset.partition(":")[2])
 
 
+def _read_bounded(resolver: ConfigResolver, prefix: str) -> PerShareGroupConfig:
+    return PerShareGroupConfig(*(resolver.get(prefix + field.replace("_", ".")) for field in _BOUNDED_FIELDS))
+
+
+@typed_config
 class ShareGroupConfig(NamedTuple):
     """Broker-level defaults and bounds for share groups."""
 
-    defaults: PerShareGroupConfig = PerShareGroupConfig()
-    minimums: PerShareGroupConfig = PerShareGroupConfig(45_000, 5_000, 0, 15_000, 2, 100)
-    maximums: PerShareGroupConfig = PerShareGroupConfig(60_000, 15_000, 15_000, 60_000, 10, 4_000)
-    max_size: int = 200
-    max_share_sessions: int = 2_000
+    defaults: PerShareGroupConfig = _read_bounded(DEFAULTS, "group.share.")
+    minimums: PerShareGroupConfig = _read_bounded(DEFAULTS, "group.share.min.")
+    maximums: PerShareGroupConfig = _read_bounded(DEFAULTS, "group.share.max.")
+    max_size: int = key("group.share.max.size")
+    max_share_sessions: int = key("group.share.max.share.sessions")
 
     def for_group(self, overrides: Mapping[str, str]) -> PerShareGroupConfig:
         """Apply a share group's overrides to the broker defaults.
@@ -89,14 +95,10 @@ def build_share_group_config(resolver: ConfigResolver) -> ShareGroupConfig:
     Returns:
         The broker-level values, including the bounds for per-group overrides.
     """
-
-    def read(prefix: str) -> PerShareGroupConfig:
-        return PerShareGroupConfig(*(resolver.get(prefix + field.replace("_", ".")) for field in _BOUNDED_FIELDS))
-
-    return ShareGroupConfig(
-        defaults=read("group.share."),
-        minimums=read("group.share.min."),
-        maximums=read("group.share.max."),
-        max_size=resolver.get("group.share.max.size"),
-        max_share_sessions=resolver.get("group.share.max.share.sessions"),
+    return read_config(
+        ShareGroupConfig,
+        resolver,
+        defaults=_read_bounded(resolver, "group.share."),
+        minimums=_read_bounded(resolver, "group.share.min."),
+        maximums=_read_bounded(resolver, "group.share.max."),
     )

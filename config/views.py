@@ -1,30 +1,53 @@
 """Typed configs: immutable snapshots that other packages use instead of looking up keys by name.
 
-They are built from a ConfigResolver and compare by value. Most field names are key names with underscores for dots and
-without the prefix common to the class; `config/keys/` documents each key. Numbers follow Kafka's conventions: -1 means
-unlimited and 2^63-1 means never.
+They are built from a ConfigResolver and compare by value. A field names its key, which `config/keys/` documents, or
+is computed in `builders.py`. Numbers follow Kafka's conventions: -1 means unlimited and 2^63-1 means never.
 
 Broker-wide configs are NamedTuples because defining a frozen dataclass adds over a millisecond to startup.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
-from typing import Any, NamedTuple, Protocol
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, NamedTuple
 
 from odradek.config.constants import INT_MAX, LONG_MAX
+from odradek.config.fields import DEFAULTS, key, typed_config
+from odradek.config.keys import TOPIC_KEYS
+from odradek.config.keys.coordinator import ASSIGNORS_BY_CLASS
+from odradek.config.resolver import ConfigResolver
 
 NO_DECOMPRESSED_LIMIT = INT_MAX - 8
 """Default of max.decompressed.message.bytes, treated as unlimited."""
 
 
-class ConfigLookup(Protocol):
-    """The subset of ConfigResolver needed to build a typed config."""
+def _log_key(name: str) -> Any:
+    """Declare the topic key or broker key of a LogConfig field, as `key` does in a NamedTuple."""
+    return field(default=_to_log_value(DEFAULTS.get(name)), metadata={"key": name})
 
-    def get(self, name: str) -> Any:
-        """Return the broker-level value of a key."""
 
-    def topic_value(self, name: str, overrides: Mapping[str, str]) -> Any:
-        """Return a topic key's effective value, given the topic's overrides."""
+def _to_log_value(value: Any) -> Any:
+    return frozenset(value) if isinstance(value, tuple) else value
+
+
+def _to_assignor_names(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(ASSIGNORS_BY_CLASS.get(name, name) for name in names)
+
+
+def _parse_per_ip_limits(text: str) -> tuple[tuple[str, int], ...]:
+    pairs = (pair.strip().rpartition(":") for pair in text.split(",") if pair.strip())
+    return tuple((host, int(count)) for host, _, count in pairs)
+
+
+def _parse_http_listener(text: str) -> tuple[str, int] | None:
+    if not text:
+        return None
+    host, _, port = text.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _parse_logger_levels(elements: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    pairs = (element.partition("=") for element in elements)
+    return tuple((name, level.upper()) for name, _, level in pairs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,62 +55,62 @@ class LogConfig:
     """Effective config of a partition log, resolved from topic overrides, broker configs and defaults."""
 
     # Segments and their indexes.
-    segment_bytes: int = 1024 * 1024 * 1024
-    segment_ms: int = 604_800_000
-    segment_jitter_ms: int = 0
-    segment_index_bytes: int = 10 * 1024 * 1024
-    index_interval_bytes: int = 4096
-    file_delete_delay_ms: int = 60_000
-    preallocate: bool = False
+    segment_bytes: int = _log_key("segment.bytes")
+    segment_ms: int = _log_key("segment.ms")
+    segment_jitter_ms: int = _log_key("segment.jitter.ms")
+    segment_index_bytes: int = _log_key("segment.index.bytes")
+    index_interval_bytes: int = _log_key("index.interval.bytes")
+    file_delete_delay_ms: int = _log_key("file.delete.delay.ms")
+    preallocate: bool = _log_key("preallocate")
     # Durability.
-    flush_messages: int = LONG_MAX
-    flush_ms: int = LONG_MAX
-    flush_on_append: bool = False
-    validate_on_open: bool = True
-    quarantine_bytes: int = 268_435_456
+    flush_messages: int = _log_key("flush.messages")
+    flush_ms: int = _log_key("flush.ms")
+    flush_on_append: bool = _log_key("odradek.log.flush.on.append")
+    validate_on_open: bool = _log_key("odradek.log.validate.on.open")
+    quarantine_bytes: int = _log_key("odradek.log.quarantine.bytes")
     # Retention: any negative value is "unlimited".
-    retention_ms: int = 604_800_000
-    retention_bytes: int = -1
+    retention_ms: int = _log_key("retention.ms")
+    retention_bytes: int = _log_key("retention.bytes")
     # Append validation and compression.
-    max_message_bytes: int = 1_048_588
-    max_decompressed_message_bytes: int = NO_DECOMPRESSED_LIMIT
-    compression_type: str = "producer"
-    compression_gzip_level: int = -1
-    compression_lz4_level: int = 9
-    compression_zstd_level: int = 3
-    message_timestamp_type: str = "CreateTime"
-    message_timestamp_before_max_ms: int = LONG_MAX
-    message_timestamp_after_max_ms: int = 3_600_000
+    max_message_bytes: int = _log_key("max.message.bytes")
+    max_decompressed_message_bytes: int = _log_key("max.decompressed.message.bytes")
+    compression_type: str = _log_key("compression.type")
+    compression_gzip_level: int = _log_key("compression.gzip.level")
+    compression_lz4_level: int = _log_key("compression.lz4.level")
+    compression_zstd_level: int = _log_key("compression.zstd.level")
+    message_timestamp_type: str = _log_key("message.timestamp.type")
+    message_timestamp_before_max_ms: int = _log_key("message.timestamp.before.max.ms")
+    message_timestamp_after_max_ms: int = _log_key("message.timestamp.after.max.ms")
     # Compaction.
-    cleanup_policy: frozenset[str] = frozenset({"delete"})
-    min_compaction_lag_ms: int = 0
-    max_compaction_lag_ms: int = LONG_MAX
-    min_cleanable_dirty_ratio: float = 0.5
-    delete_retention_ms: int = 86_400_000
+    cleanup_policy: frozenset[str] = _log_key("cleanup.policy")
+    min_compaction_lag_ms: int = _log_key("min.compaction.lag.ms")
+    max_compaction_lag_ms: int = _log_key("max.compaction.lag.ms")
+    min_cleanable_dirty_ratio: float = _log_key("min.cleanable.dirty.ratio")
+    delete_retention_ms: int = _log_key("delete.retention.ms")
     # Replication.
-    min_insync_replicas: int = 1
-    unclean_leader_election_enable: bool = False
+    min_insync_replicas: int = _log_key("min.insync.replicas")
+    unclean_leader_election_enable: bool = _log_key("unclean.leader.election.enable")
     # Tiered storage: -2 means "same as the total retention".
-    remote_storage_enable: bool = False
-    remote_log_copy_disable: bool = False
-    remote_log_delete_on_disable: bool = False
-    local_retention_ms: int = -2
-    local_retention_bytes: int = -2
+    remote_storage_enable: bool = _log_key("remote.storage.enable")
+    remote_log_copy_disable: bool = _log_key("remote.log.copy.disable")
+    remote_log_delete_on_disable: bool = _log_key("remote.log.delete.on.disable")
+    local_retention_ms: int = _log_key("local.retention.ms")
+    local_retention_bytes: int = _log_key("local.retention.bytes")
     # Cluster mode: the log is a disposable cache of the write-ahead log and the remote tier.
     is_cache: bool = False
     # Scheduled delivery: an Odradek extension that hides records from consumers until their timestamp is reached.
-    delivery_mode: str = "immediate"
-    delivery_max_delay_ms: int = 604_800_000
-    delivery_schedule_monotonic: bool = False
-    delivery_clock_uncertainty_ms: int = 250
-    max_decompressed_batch_bytes: int = 64 * 1024 * 1024
-    # File I/O tuning. These are the static odradek.log.* broker configs, described in config/keys/extensions.py.
-    read_buffer_cap_bytes: int = 4 * 1024 * 1024
-    read_ahead_max_bytes: int = 4 * 1024 * 1024
-    timestamp_scan_window_bytes: int = 64 * 1024
-    tail_cache_bytes: int = 8 * 1024 * 1024
-    writeback_window_bytes: int = 8 * 1024 * 1024
-    page_cache_budget_bytes: int | None = None
+    delivery_mode: str = _log_key("delivery.mode")
+    delivery_max_delay_ms: int = _log_key("delivery.max.delay.ms")
+    delivery_schedule_monotonic: bool = _log_key("delivery.schedule.monotonic")
+    delivery_clock_uncertainty_ms: int = _log_key("odradek.log.delivery.clock.uncertainty.ms")
+    max_decompressed_batch_bytes: int = _log_key("odradek.log.max.decompressed.batch.bytes")
+    # File I/O tuning.
+    read_buffer_cap_bytes: int = _log_key("odradek.log.read.buffer.cap.bytes")
+    read_ahead_max_bytes: int = _log_key("odradek.log.read.ahead.max.bytes")
+    timestamp_scan_window_bytes: int = _log_key("odradek.log.timestamp.scan.window.bytes")
+    tail_cache_bytes: int = _log_key("odradek.log.tail.cache.bytes")
+    writeback_window_bytes: int = _log_key("odradek.log.writeback.window.bytes")
+    page_cache_budget_bytes: int | None = _log_key("odradek.log.page.cache.budget.bytes")
 
     @property
     def has_remote_tier(self) -> bool:
@@ -144,61 +167,67 @@ class LogConfig:
         return None
 
 
+@typed_config
 class CleanerConfig(NamedTuple):
     """Log cleaner config."""
 
-    enable: bool = True
-    threads: int = 1
-    dedupe_buffer_size: int = 134_217_728
-    io_buffer_size: int = 524_288
-    io_buffer_load_factor: float = 0.9
-    io_max_bytes_per_second: float = float("inf")
-    backoff_ms: int = 15_000
+    enable: bool = key("log.cleaner.enable")
+    threads: int = key("log.cleaner.threads")
+    dedupe_buffer_size: int = key("log.cleaner.dedupe.buffer.size")
+    io_buffer_size: int = key("log.cleaner.io.buffer.size")
+    io_buffer_load_factor: float = key("log.cleaner.io.buffer.load.factor")
+    io_max_bytes_per_second: float = key("log.cleaner.io.max.bytes.per.second")
+    backoff_ms: int = key("log.cleaner.backoff.ms")
 
 
+@typed_config
 class LogManagerConfig(NamedTuple):
     """Intervals and limits for log recovery and periodic log maintenance."""
 
-    retention_check_interval_ms: int = 300_000
-    flush_scheduler_interval_ms: int = LONG_MAX
-    flush_offset_checkpoint_interval_ms: int = 60_000
-    flush_start_offset_checkpoint_interval_ms: int = 60_000
-    high_watermark_checkpoint_interval_ms: int = 5_000
-    initial_task_delay_ms: int = 30_000
-    recovery_threads_per_data_dir: int = 2
-    dir_failure_timeout_ms: int = 30_000
-    dir_stall_timeout_ms: int = 5_000
-    dir_startup_timeout_ms: int = 30_000
-    dir_min_free_bytes: int = -1
-    producer_id_expiration_ms: int = 86_400_000
-    producer_id_expiration_check_interval_ms: int = 600_000
-    scrub_bytes_per_second: int = 4_194_304
+    retention_check_interval_ms: int = key("log.retention.check.interval.ms")
+    flush_scheduler_interval_ms: int = key("log.flush.scheduler.interval.ms")
+    flush_offset_checkpoint_interval_ms: int = key("log.flush.offset.checkpoint.interval.ms")
+    flush_start_offset_checkpoint_interval_ms: int = key("log.flush.start.offset.checkpoint.interval.ms")
+    high_watermark_checkpoint_interval_ms: int = key("replica.high.watermark.checkpoint.interval.ms")
+    initial_task_delay_ms: int = key("log.initial.task.delay.ms")
+    recovery_threads_per_data_dir: int = key("num.recovery.threads.per.data.dir")
+    dir_failure_timeout_ms: int = key("log.dir.failure.timeout.ms")
+    dir_stall_timeout_ms: int = key("odradek.log.dir.stall.timeout.ms")
+    dir_startup_timeout_ms: int = key("odradek.log.dir.startup.timeout.ms")
+    dir_min_free_bytes: int = key("odradek.log.dir.min.free.bytes")
+    producer_id_expiration_ms: int = key("producer.id.expiration.ms")
+    producer_id_expiration_check_interval_ms: int = key("producer.id.expiration.check.interval.ms")
+    scrub_bytes_per_second: int = key("odradek.log.scrub.bytes.per.second")
 
 
+@typed_config
 class AlterLogDirsConfig(NamedTuple):
     """Config for moving replicas between log directories. Only `max_bytes_per_second` is a dynamic config."""
 
     threads: int = 1
-    max_bytes_per_second: int = LONG_MAX
+    max_bytes_per_second: int = key(
+        "replica.alter.log.dirs.io.max.bytes.per.second", lambda rate: LONG_MAX if rate is None else rate
+    )
     """Combined copy rate limit for all replicas that are being moved; LONG_MAX means unlimited."""
-    backoff_ms: int = 1_000
-    chunk_bytes: int = 1_048_576
+    backoff_ms: int = key("replica.fetch.backoff.ms")
+    chunk_bytes: int = key("replica.fetch.max.bytes")
     """Soft limit per read; at least one batch is always read."""
 
 
+@typed_config
 class RemoteLogManagerConfig(NamedTuple):
     """Config for copying and deleting remote segments. The pool sizes and the copy rate are dynamic configs."""
 
-    task_interval_ms: int
-    retry_backoff_ms: int
-    retry_backoff_max_ms: int
-    retry_jitter: float
-    copier_thread_pool_size: int
-    expiration_thread_pool_size: int
-    copy_max_bytes_per_second: int
-    copy_quota_window_count: int
-    copy_quota_window_ms: int
-    orphan_sweep_interval_ms: int
+    task_interval_ms: int = key("remote.log.manager.task.interval.ms")
+    retry_backoff_ms: int = key("remote.log.manager.task.retry.backoff.ms")
+    retry_backoff_max_ms: int = key("remote.log.manager.task.retry.backoff.max.ms")
+    retry_jitter: float = key("remote.log.manager.task.retry.jitter")
+    copier_thread_pool_size: int = key("remote.log.manager.copier.thread.pool.size")
+    expiration_thread_pool_size: int = key("remote.log.manager.expiration.thread.pool.size")
+    copy_max_bytes_per_second: int = key("remote.log.manager.copy.max.bytes.per.second")
+    copy_quota_window_count: int = key("remote.log.manager.copy.quota.window.num")
+    copy_quota_window_ms: int = key("remote.log.manager.copy.quota.window.size.seconds", lambda seconds: seconds * 1000)
+    orphan_sweep_interval_ms: int = key("odradek.remote.orphan.sweep.interval.ms")
 
     def retry_backoff_s(self, failure_count: int, random: float = 0.0) -> float:
         """Return the exponential backoff after one or more consecutive failures, given a random number in [-1, 1]."""
@@ -206,31 +235,33 @@ class RemoteLogManagerConfig(NamedTuple):
         return backoff_ms * (1 + self.retry_jitter * random) / 1000
 
 
+@typed_config
 class RemoteReaderConfig(NamedTuple):
     """Config for reads from the remote tier."""
 
-    threads: int = 10
+    threads: int = key("remote.log.reader.threads")
     """The number of concurrent downloads."""
-    max_pending_tasks: int = 100
-    fetch_max_wait_ms: int = 500
-    list_offsets_timeout_ms: int = 30_000
-    max_bytes_per_second: int = LONG_MAX
-    quota_window_count: int = 11
-    quota_window_ms: int = 1_000
-    cache_bytes: int = 1_073_741_824
-    cache_ttl_ms: int = 900_000
+    max_pending_tasks: int = key("remote.log.reader.max.pending.tasks")
+    fetch_max_wait_ms: int = key("remote.fetch.max.wait.ms")
+    list_offsets_timeout_ms: int = key("remote.list.offsets.request.timeout.ms")
+    max_bytes_per_second: int = key("remote.log.manager.fetch.max.bytes.per.second")
+    quota_window_count: int = key("remote.log.manager.fetch.quota.window.num")
+    quota_window_ms: int = key("remote.log.manager.fetch.quota.window.size.seconds", lambda seconds: seconds * 1000)
+    cache_bytes: int = key("remote.log.index.file.cache.total.size.bytes")
+    cache_ttl_ms: int = key("remote.log.index.file.cache.ttl.ms")
 
 
+@typed_config
 class ClusterConfig(NamedTuple):
     """Config for cluster mode, without the database URL, which may contain a password."""
 
-    session_timeout_ms: int = 6_000
-    inline_bytes_per_second: int = 8_000_000
-    offload_interval_ms: int = 30_000
-    offload_bytes: int = 64 * 1024 * 1024
-    maintenance_interval_ms: int = 60_000
-    object_deletion_delay_ms: int = 3_600_000
-    metadata_max_staleness_ms: int = 120_000
+    session_timeout_ms: int = key("odradek.cluster.session.timeout.ms")
+    inline_bytes_per_second: int = key("odradek.cluster.wal.inline.bytes.per.second")
+    offload_interval_ms: int = key("odradek.cluster.checkpoint.interval.ms")
+    offload_bytes: int = key("odradek.cluster.checkpoint.bytes")
+    maintenance_interval_ms: int = key("odradek.cluster.maintenance.interval.ms")
+    object_deletion_delay_ms: int = key("odradek.cluster.object.deletion.delay.ms")
+    metadata_max_staleness_ms: int = key("odradek.cluster.metadata.max.staleness.ms")
 
 
 class ListenerConfig(NamedTuple):
@@ -261,13 +292,16 @@ class ListenerLimits(NamedTuple):
     max_connection_creation_rate: int = INT_MAX
 
 
+@typed_config
 class ConnectionLimits(NamedTuple):
     """Limits on open connections and on new connections per second. They can change without a restart."""
 
-    max_connections: int = INT_MAX
-    max_connections_per_ip: int = INT_MAX
-    max_connections_per_ip_overrides: tuple[tuple[str, int], ...] = ()
-    max_connection_creation_rate: int = INT_MAX
+    max_connections: int = key("max.connections")
+    max_connections_per_ip: int = key("max.connections.per.ip")
+    max_connections_per_ip_overrides: tuple[tuple[str, int], ...] = key(
+        "max.connections.per.ip.overrides", _parse_per_ip_limits
+    )
+    max_connection_creation_rate: int = key("max.connection.creation.rate")
     listener_overrides: tuple[tuple[str, ListenerLimits], ...] = ()
     """Per-listener limits by lowercase listener name."""
 
@@ -283,15 +317,17 @@ class ConnectionLimits(NamedTuple):
         return ListenerLimits(self.max_connections, self.max_connection_creation_rate)
 
 
+@typed_config
 class QuotaConfig(NamedTuple):
     """Sampling windows for client quotas and controller mutation quotas."""
 
-    window_num: int = 11
-    window_size_seconds: int = 1
-    controller_window_num: int = 11
-    controller_window_size_seconds: int = 1
+    window_num: int = key("quota.window.num")
+    window_size_seconds: int = key("quota.window.size.seconds")
+    controller_window_num: int = key("controller.quota.window.num")
+    controller_window_size_seconds: int = key("controller.quota.window.size.seconds")
 
 
+@typed_config
 class NetworkConfig(NamedTuple):
     """Listeners, socket options and the initial connection limits."""
 
@@ -301,62 +337,63 @@ class NetworkConfig(NamedTuple):
     controller_listeners: tuple[ListenerConfig, ...] = ()
     """Listeners for admin requests to the controller. They are not advertised to clients."""
     inter_broker_listener_name: str = "PLAINTEXT"
-    socket_request_max_bytes: int = 104_857_600
-    socket_listen_backlog_size: int = 50
-    connections_max_idle_ms: int = 600_000
-    stall_timeout_ms: int = 30_000
-    authentication_timeout_ms: int = 10_000
+    socket_request_max_bytes: int = key("socket.request.max.bytes")
+    socket_listen_backlog_size: int = key("socket.listen.backlog.size")
+    connections_max_idle_ms: int = key("connections.max.idle.ms")
+    stall_timeout_ms: int = key("odradek.socket.stall.timeout.ms")
+    authentication_timeout_ms: int = key("odradek.authentication.timeout.ms")
     limits: ConnectionLimits = ConnectionLimits()
 
 
+@typed_config
 class AuthorizerConfig(NamedTuple):
     """The settings of Kafka's StandardAuthorizer."""
 
-    super_users: frozenset[str] = frozenset()
-    allow_everyone_if_no_acl_found: bool = False
+    super_users: frozenset[str] = key("super.users", lambda text: frozenset(map(str.strip, text.split(";"))) - {""})
+    allow_everyone_if_no_acl_found: bool = key("allow.everyone.if.no.acl.found")
 
 
+@typed_config
 class BrokerConfig(NamedTuple):
     """General broker config: node and cluster IDs, directories, topic defaults and request limits."""
 
-    node_id: int = 1
-    rack: str | None = None
-    cluster_id: str | None = None
+    node_id: int = key("node.id")
+    rack: str | None = key("broker.rack")
+    cluster_id: str | None = key("odradek.cluster.id")
     """Cluster ID to use when no log directory is formatted yet; None generates a random ID."""
     log_dirs: tuple[str, ...] = ()
     metadata_log_dir: str = ""
-    num_partitions: int = 1
-    default_replication_factor: int = 1
-    min_insync_replicas: int = 1
-    auto_create_topics_enable: bool = True
-    delete_topic_enable: bool = True
-    fetch_max_bytes: int = 57_671_680
-    max_incremental_fetch_session_cache_slots: int = 1_000
-    max_request_partition_size_limit: int = 2_000
-    request_timeout_ms: int = 30_000
-    controlled_shutdown_enable: bool = True
+    num_partitions: int = key("num.partitions")
+    default_replication_factor: int = key("default.replication.factor")
+    min_insync_replicas: int = key("min.insync.replicas")
+    auto_create_topics_enable: bool = key("auto.create.topics.enable")
+    delete_topic_enable: bool = key("delete.topic.enable")
+    fetch_max_bytes: int = key("fetch.max.bytes")
+    max_incremental_fetch_session_cache_slots: int = key("max.incremental.fetch.session.cache.slots")
+    max_request_partition_size_limit: int = key("max.request.partition.size.limit")
+    request_timeout_ms: int = key("request.timeout.ms")
+    controlled_shutdown_enable: bool = key("controlled.shutdown.enable")
     metadata_log_segment_bytes: int = 1024 * 1024 * 1024
-    metadata_log_segment_ms: int = 604_800_000
-    metadata_max_retention_bytes: int = 104_857_600
-    metadata_max_retention_ms: int = 604_800_000
-    metadata_log_max_record_bytes_between_snapshots: int = 20_971_520
-    metadata_log_max_snapshot_interval_ms: int = 3_600_000
-    metadata_delete_delay_ms: int = 60_000
-    authorizer_class_name: str = ""
-    allow_unsupported: tuple[str, ...] = ()
+    metadata_log_segment_ms: int = key("metadata.log.segment.ms")
+    metadata_max_retention_bytes: int = key("metadata.max.retention.bytes")
+    metadata_max_retention_ms: int = key("metadata.max.retention.ms")
+    metadata_log_max_record_bytes_between_snapshots: int = key("metadata.log.max.record.bytes.between.snapshots")
+    metadata_log_max_snapshot_interval_ms: int = key("metadata.log.max.snapshot.interval.ms")
+    metadata_delete_delay_ms: int = key("internal.metadata.delete.delay.millis")
+    authorizer_class_name: str = key("authorizer.class.name")
+    allow_unsupported: tuple[str, ...] = key("odradek.allow.unsupported")
     is_tiering_enabled: bool = False
     """Whether a single node has both remote.log.storage.system.enable and odradek.object.store.url set."""
-    is_clustered: bool = False
-    """Whether odradek.cluster.postgres.url is set."""
-    telemetry_max_bytes: int = 1_048_576
-    http_listener: tuple[str, int] | None = ("127.0.0.1", 9404)
-    logger_levels: tuple[tuple[str, str], ...] = ()
+    is_clustered: bool = key("odradek.cluster.postgres.url", bool)
+    telemetry_max_bytes: int = key("telemetry.max.bytes")
+    http_listener: tuple[str, int] | None = key("odradek.http.listener", _parse_http_listener)
+    logger_levels: tuple[tuple[str, str], ...] = key("odradek.logger.levels", _parse_logger_levels)
     """(logger name, uppercase level) pairs applied at startup."""
-    is_console_enabled: bool = True
-    http_data_access: str = "auto"
-    http_allowed_hosts: tuple[str, ...] = ()
-    shutdown_timeout_ms: int = 20_000
-    initial_topics: str = ""
+    is_console_enabled: bool = key("odradek.http.status.page")
+    http_data_access: str = key("odradek.http.data.access")
+    http_allowed_hosts: tuple[str, ...] = key("odradek.http.allowed.hosts")
+    shutdown_timeout_ms: int = key("odradek.shutdown.timeout.ms")
+    initial_topics: str = key("odradek.create.topics")
 
 
 HTTP_LISTENER_NAME = "HTTP"
@@ -366,20 +403,22 @@ HTTPS_LISTENER = ListenerConfig(HTTP_LISTENER_NAME, "HTTP_SSL", "", 0, "", 0)
 """The HTTP server's entry among the listeners whose certificates are loaded and rotated."""
 
 
+@typed_config
 class HttpSecurityConfig(NamedTuple):
     """Config for TLS and logins on the HTTP server."""
 
     is_ssl_enabled: bool = False
-    is_metrics_open: bool = False
-    allows_plaintext_login: bool = False
+    is_metrics_open: bool = key("odradek.http.metrics.access", lambda access: access == "open")
+    allows_plaintext_login: bool = key("odradek.http.allow.plaintext.login")
     failure_delay_ms: int = 100
 
 
+@typed_config
 class MetricsConfig(NamedTuple):
     """Config for the metrics endpoint: the naming schemes (`families`) and whether to add per-partition series."""
 
-    families: tuple[str, ...] = ("odradek", "jmx", "kafka_exporter")
-    per_partition: bool = True
+    families: tuple[str, ...] = key("odradek.metrics.families")
+    per_partition: bool = key("odradek.metrics.per.partition")
 
 
 class PerGroupConfig(NamedTuple):
@@ -389,84 +428,79 @@ class PerGroupConfig(NamedTuple):
     heartbeat_interval_ms: int = 5_000
     assignment_interval_ms: int = 1_000
 
+    @classmethod
+    def read(cls, resolver: ConfigResolver, prefix: str) -> "PerGroupConfig":
+        """Read the broker keys that consist of a prefix and a field name."""
+        return cls(*(resolver.get(prefix + name.replace("_", ".")) for name in cls._fields))
 
+
+@typed_config
 class ConsumerGroupConfig(NamedTuple):
     """Broker-level defaults and bounds for KIP-848 consumer groups."""
 
-    defaults: PerGroupConfig = PerGroupConfig()
-    minimums: PerGroupConfig = PerGroupConfig(45_000, 5_000, 0)
-    maximums: PerGroupConfig = PerGroupConfig(60_000, 15_000, 15_000)
-    max_size: int = INT_MAX
-    assignors: tuple[str, ...] = ("uniform", "range")
+    defaults: PerGroupConfig = PerGroupConfig.read(DEFAULTS, "group.consumer.")
+    minimums: PerGroupConfig = PerGroupConfig.read(DEFAULTS, "group.consumer.min.")
+    maximums: PerGroupConfig = PerGroupConfig.read(DEFAULTS, "group.consumer.max.")
+    max_size: int = key("group.consumer.max.size")
+    assignors: tuple[str, ...] = key("group.consumer.assignors", _to_assignor_names)
     """The first assignor is used if no member requests one."""
     allows_upgrade: bool = True
     """Whether a non-empty classic group can be converted to a consumer group."""
     allows_downgrade: bool = True
     """Whether a non-empty consumer group can be converted to a classic group."""
-    regex_refresh_interval_ms: int = 600_000
+    regex_refresh_interval_ms: int = key("group.consumer.regex.refresh.interval.ms")
 
 
+@typed_config
 class GroupCoordinatorConfig(NamedTuple):
     """Config for the group coordinator and the offsets topic."""
 
-    initial_rebalance_delay_ms: int = 3_000
-    min_session_timeout_ms: int = 6_000
-    max_session_timeout_ms: int = 1_800_000
-    max_size: int = INT_MAX
-    offset_metadata_max_bytes: int = 4_096
-    offsets_topic_num_partitions: int = 50
-    offsets_topic_segment_bytes: int = 104_857_600
-    offsets_retention_minutes: int = 10_080
-    offsets_retention_check_interval_ms: int = 600_000
-    rebalance_protocols: tuple[str, ...] = ("classic", "consumer", "streams")
+    initial_rebalance_delay_ms: int = key("group.initial.rebalance.delay.ms")
+    min_session_timeout_ms: int = key("group.min.session.timeout.ms")
+    max_session_timeout_ms: int = key("group.max.session.timeout.ms")
+    max_size: int = key("group.max.size")
+    offset_metadata_max_bytes: int = key("offset.metadata.max.bytes")
+    offsets_topic_num_partitions: int = key("offsets.topic.num.partitions")
+    offsets_topic_segment_bytes: int = key("offsets.topic.segment.bytes")
+    offsets_retention_minutes: int = key("offsets.retention.minutes")
+    offsets_retention_check_interval_ms: int = key("offsets.retention.check.interval.ms")
+    rebalance_protocols: tuple[str, ...] = key("group.coordinator.rebalance.protocols")
     consumer: ConsumerGroupConfig = ConsumerGroupConfig()
 
 
+@typed_config
 class TransactionConfig(NamedTuple):
     """Config for the transaction coordinator and the transaction state topic."""
 
-    max_timeout_ms: int = 900_000
-    transactional_id_expiration_ms: int = 604_800_000
-    timeout_check_interval_ms: int = 10_000
+    max_timeout_ms: int = key("transaction.max.timeout.ms")
+    transactional_id_expiration_ms: int = key("transactional.id.expiration.ms")
+    timeout_check_interval_ms: int = key("transaction.abort.timed.out.transaction.cleanup.interval.ms")
     """Interval between checks for timed-out transactions."""
-    expiration_check_interval_ms: int = 3_600_000
+    expiration_check_interval_ms: int = key("transaction.remove.expired.transaction.cleanup.interval.ms")
     """Interval between checks for expired transactional IDs."""
-    topic_num_partitions: int = 50
-    topic_segment_bytes: int = 104_857_600
+    topic_num_partitions: int = key("transaction.state.log.num.partitions")
+    topic_segment_bytes: int = key("transaction.state.log.segment.bytes")
 
 
+@typed_config
 class ShareCoordinatorConfig(NamedTuple):
     """Config for the share coordinator and the share state topic."""
 
-    updates_per_snapshot: int = 500
-    cold_snapshot_interval_ms: int = 300_000
-    prune_interval_ms: int = 300_000
-    topic_num_partitions: int = 50
-    topic_segment_bytes: int = 104_857_600
+    updates_per_snapshot: int = key("share.coordinator.snapshot.update.records.per.snapshot")
+    cold_snapshot_interval_ms: int = key("share.coordinator.cold.partition.snapshot.interval.ms")
+    prune_interval_ms: int = key("share.coordinator.state.topic.prune.interval.ms")
+    topic_num_partitions: int = key("share.coordinator.state.topic.num.partitions")
+    topic_segment_bytes: int = key("share.coordinator.state.topic.segment.bytes")
 
 
+@typed_config
 class VerificationConfig(NamedTuple):
     """Config for checking that a partition was added to a transaction before the first append to it (KIP-890)."""
 
-    partition_verification_enable: bool = True
-    retry_backoff_ms: int = 20
-    retry_backoff_max_ms: int = 100
+    partition_verification_enable: bool = key("transaction.partition.verification.enable")
+    retry_backoff_ms: int = key("add.partitions.to.txn.retry.backoff.ms")
+    retry_backoff_max_ms: int = key("add.partitions.to.txn.retry.backoff.max.ms")
 
-
-_BROKER_ONLY_FIELDS = (
-    "flush_on_append",
-    "validate_on_open",
-    "quarantine_bytes",
-    "max_decompressed_batch_bytes",
-    "read_buffer_cap_bytes",
-    "read_ahead_max_bytes",
-    "timestamp_scan_window_bytes",
-    "tail_cache_bytes",
-    "writeback_window_bytes",
-    "page_cache_budget_bytes",
-    "delivery_clock_uncertainty_ms",
-)
-"""LogConfig fields that topics cannot override. Their keys start with "odradek.log."."""
 
 _CACHE_FIELDS: dict[str, Any] = {
     "file_delete_delay_ms": 0,
@@ -479,15 +513,11 @@ _CACHE_FIELDS: dict[str, Any] = {
 }
 """The fields whose keys have no effect in cluster mode, and their values there."""
 
-_TOPIC_KEYS_BY_FIELD = {
-    f.name: f.name.replace("_", ".") for f in fields(LogConfig) if f.name not in (*_BROKER_ONLY_FIELDS, "is_cache")
-}
-"""Maps the remaining LogConfig fields to topic config keys."""
-
-_FIELDS_BY_TOPIC_KEY = {key: name for name, key in _TOPIC_KEYS_BY_FIELD.items()}
+_LOG_KEYS_BY_FIELD: dict[str, str] = {f.name: f.metadata["key"] for f in fields(LogConfig) if f.metadata}
+_FIELDS_BY_TOPIC_KEY = {name: attribute for attribute, name in _LOG_KEYS_BY_FIELD.items() if name in TOPIC_KEYS}
 
 
-def build_log_config(resolver: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
     """Build the effective config of a topic's logs.
 
     Args:
@@ -498,15 +528,17 @@ def build_log_config(resolver: ConfigLookup, overrides: Mapping[str, str]) -> Lo
         The config, in which every key that the topic does not override has its inherited value.
     """
     inherited = LogConfig(
-        **{name: resolver.get("odradek.log." + name.replace("_", ".")) for name in _BROKER_ONLY_FIELDS},
-        **{name: _topic_field_value(resolver, key, {}) for name, key in _TOPIC_KEYS_BY_FIELD.items()},
+        **{
+            attribute: _to_log_value(resolver.topic_value(name, {}) if name in TOPIC_KEYS else resolver.get(name))
+            for attribute, name in _LOG_KEYS_BY_FIELD.items()
+        }
     )
     if resolver.get("odradek.cluster.postgres.url"):
         inherited = replace(inherited, is_cache=True, **_CACHE_FIELDS)
     return apply_topic_overrides(inherited, resolver, overrides)
 
 
-def apply_topic_overrides(inherited: LogConfig, resolver: ConfigLookup, overrides: Mapping[str, str]) -> LogConfig:
+def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
     """Apply a topic's overrides to the broker's default LogConfig. This is faster than `build_log_config`.
 
     Args:
@@ -518,16 +550,11 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigLookup, override
         A new LogConfig, or `inherited` itself if no field is overridden.
     """
     changed = {
-        _FIELDS_BY_TOPIC_KEY[key]: _topic_field_value(resolver, key, overrides)
-        for key in overrides
-        if key in _FIELDS_BY_TOPIC_KEY and not (inherited.is_cache and _FIELDS_BY_TOPIC_KEY[key] in _CACHE_FIELDS)
+        _FIELDS_BY_TOPIC_KEY[name]: _to_log_value(resolver.topic_value(name, overrides))
+        for name in overrides
+        if name in _FIELDS_BY_TOPIC_KEY and not (inherited.is_cache and _FIELDS_BY_TOPIC_KEY[name] in _CACHE_FIELDS)
     }
     segment_bytes = resolver.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
         changed["segment_bytes"] = segment_bytes
     return replace(inherited, **changed) if changed else inherited
-
-
-def _topic_field_value(resolver: ConfigLookup, key: str, overrides: Mapping[str, str]) -> Any:
-    value = resolver.topic_value(key, overrides)
-    return frozenset(value) if isinstance(value, tuple) else value

@@ -1,4 +1,4 @@
-"""Typed typed configs and their defaults."""
+"""Typed configs and their defaults."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ def test_view_defaults_match_key_defaults():
     assert build_log_config(EMPTY, {}) == LogConfig()
     assert build_log_manager_config(EMPTY) == LogManagerConfig()
     assert build_group_coordinator_config(EMPTY) == GroupCoordinatorConfig()
-    unlimited = build_cleaner_config(EMPTY)._replace(io_max_bytes_per_second=float("inf"))
-    assert unlimited == CleanerConfig()
+    assert build_cleaner_config(EMPTY) == CleanerConfig()
     broker = build_broker_config(EMPTY)
     assert broker == BrokerConfig(log_dirs=broker.log_dirs, metadata_log_dir=broker.metadata_log_dir)
 
