@@ -25,6 +25,7 @@ from tests.support.log_dirs import (
     wait_until_only_in,
 )
 from tests.support.raw_client import RawClient, eventually
+from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.jvm
 
@@ -72,7 +73,9 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
     assert partition_dir_names(dir_b, "t") == ["t-0"]
 
 
-@pytest.mark.parametrize("clean", [True, False], ids=["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize(
+    "clean", sampled([pytest.param(True, id="SIGTERM"), pytest.param(False, id="SIGKILL")], one_in=2)
+)
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
 def test_interrupted_move_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, clean: bool
@@ -115,7 +118,7 @@ def _crash_before_renames(dir_a: Path, dir_b: Path) -> None:
     _crash_between_renames(dir_a, dir_b)
 
 
-@pytest.mark.parametrize("state", [_crash_between_renames, _crash_before_renames])
+@pytest.mark.parametrize("state", sampled([_crash_between_renames, _crash_before_renames], one_in=2))
 @pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
 def test_interrupted_future_log_promotion_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]

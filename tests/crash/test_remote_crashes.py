@@ -53,7 +53,7 @@ from tests.support.broker import BrokerProcess
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually
 from tests.support.segment_files import segment_paths
 from tests.support.sim.crash_fs import CrashFS
-from tests.support.sweeps import sized
+from tests.support.sweeps import sampled, sized
 from tests.support.tiered import append_numbered, create_tiered_topic, read_numbered, tiered_properties
 from tests.support.transactional_producer import RawProducer
 
@@ -510,9 +510,11 @@ class KillStepBroker(BrokerProcess):
         return [sys.executable, "-m", "tests.crash.remote_steps", "serve", str(self.properties_path)]
 
 
-@pytest.mark.parametrize(
-    "step", [pytest.param(step, marks=() if step == "after put rsm-manifest" else pytest.mark.slow) for step in STEPS]
-)
+QUICK_STEP = "after put rsm-manifest"
+SLOW_STEPS = sampled([step for step in STEPS if step != QUICK_STEP], one_in=3)
+
+
+@pytest.mark.parametrize("step", [QUICK_STEP, *(pytest.param(step, marks=pytest.mark.slow) for step in SLOW_STEPS)])
 def test_sigkill_at_each_step(tmp_path: Path, step: str):
     properties, history = tiered_properties(tmp_path / "store") | PROPERTIES, History()
     broker = KillStepBroker(tmp_path, properties, environment={KILL_STEP_ENV: step})

@@ -45,6 +45,7 @@ from tests.support.offsets import fetch_committed
 from tests.support.sample_data import connect
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import append, append_marker
+from tests.support.sweeps import sized
 from tests.support.transactions import is_abort, marker, read_committed
 
 
@@ -253,7 +254,7 @@ def test_repair_resumes_after_a_power_failure(damaged: Image, tmp_path: Path) ->
         assert segments(image) == segments(expected), crash_at
         assert {name for name in expected if "quarantine" not in name} <= set(image)
         assert all(content in image.values() for name, content in damaged.items() if name.endswith(".log"))
-        crash_at += 2
+        crash_at += sized(7, full=2)
 
 
 @pytest.mark.parametrize("broker_type", [BrokerProcess, pytest.param(KafkaProcess, marks=pytest.mark.jvm)])

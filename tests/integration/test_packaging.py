@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.broker import ROOT
 from tests.support.prerequisites import require_program
+from tests.support.sweeps import sized
 
 PACKAGES = ("broker", "config", "protocol", "storage")
 USER_TESTS = """
@@ -83,7 +84,8 @@ def package_files(wheel: Path) -> set[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("form", [pytest.param("compiled", marks=pytest.mark.slow), "pure"])
+@pytest.mark.slow
+@pytest.mark.parametrize("form", sized(["pure"], full=["pure", "compiled"]))  # the image has a compiled wheel too
 def test_installed_wheel_works_in_project_with_same_module_names(checkout: Path, tmp_path: Path, form: str) -> None:
     shutil.unpack_archive(build(checkout, "sdist"), tmp_path / "unpacked")
     (sources,) = (tmp_path / "unpacked").iterdir()
@@ -146,5 +148,7 @@ def test_compiling_without_a_compiler_prints_one_line_and_removes_stale_extensio
 )
 def test_lint_fails_on_planted_fault(checkout: Path, code: str, expected: str) -> None:
     (checkout / "broker/partition/planted.py").write_text(f'"""Planted fault."""\n\n{code}\n')
+    if (ROOT / ".mypy_cache").exists():  # saves half a minute
+        shutil.copytree(ROOT / ".mypy_cache", checkout / ".mypy_cache")
     command = ("make", "--old-file=dev", "lint", f"BIN={Path(sys.executable).parent}")
     assert expected in run(checkout, *command, status=2, PYTHONPATH=str(checkout / "src"))
