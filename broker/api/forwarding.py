@@ -14,9 +14,9 @@ import socket
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
 
 from odradek.broker.api.routes import ROUTES
+from odradek.broker.client.peers import Peers, PeerUnavailable
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME
@@ -24,9 +24,6 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
-
-if TYPE_CHECKING:
-    from odradek.broker.cluster.peers.client import PeerClient
 
 MAX_CONCURRENT_REQUESTS = 16
 """Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others."""
@@ -49,14 +46,14 @@ class RequestForwarder:
 
     Args:
         socket_server: Serves the requests for this broker.
-        peers: Reaches the other brokers. None on a single node.
+        peers: Reaches the other brokers.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
     """
 
     def __init__(
         self,
         socket_server: SocketServer,
-        peers: PeerClient | None,
+        peers: Peers,
         read_console: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
     ) -> None:
         self._read_console = read_console
@@ -117,9 +114,6 @@ class RequestForwarder:
             return await _receive(sock, size)
 
     async def _send_to_peer(self, frame: bytes, principal: str, host: str, node_id: int) -> bytes:
-        if self._peers is None:
-            raise ForwardingError(f"broker {node_id} is not available")
-        from odradek.broker.cluster.peers.client import PeerUnavailable
 
         envelope = EnvelopeRequest(
             request_data=frame, request_principal=principal.encode(), client_host_address=ip_address(host).packed

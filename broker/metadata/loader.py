@@ -27,7 +27,7 @@ from odradek.broker.metadata.log import (
 )
 from odradek.broker.metadata.replay import list_segments
 from odradek.broker.metadata.snapshot import MetadataRetention, list_snapshots, read_bootstrap_records
-from odradek.broker.metadata.takeover import check_can_serve
+from odradek.broker.metadata.takeover import check_can_serve_alone
 from odradek.config.builders import (
     build_group_coordinator_config,
     build_share_coordinator_config,
@@ -238,7 +238,7 @@ def open_metadata_log(
         check_feature_levels(feature_levels(read_bootstrap_records(fs, directory.path)))
     replayed = None if is_new else replay_as_sole_voter(fs, path, cluster_id, config.node_id)
     if replayed is not None:
-        check_can_serve(fs, replayed.image, config)
+        check_can_serve_alone(fs, replayed.image, config)
     # Nothing has been written up to here.
     directory.begin_loading(METADATA_LOG_KIND)
     if is_empty:  # also completes an interrupted formatting

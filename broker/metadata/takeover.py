@@ -31,13 +31,12 @@ _UNFINISHED_ZK_MIGRATION_STATES = (1, 2)
 """MIGRATION and PRE_MIGRATION in Kafka's ZkMigrationState."""
 
 
-def check_can_serve(fs: FileSystem, image: MetadataImage, config: BrokerConfig) -> None:
+def check_can_serve(image: MetadataImage, config: BrokerConfig) -> None:
     """Check that the cluster does not depend on anything that this broker lacks.
 
     Args:
-        fs: File system, from which the start of `__remote_log_metadata` is read.
         image: The stored metadata.
-        config: This node's config. The features in `odradek.allow.unsupported` only cause a warning.
+        config: This node's config.
 
     Raises:
         UnsupportedCluster: The metadata uses an unsupported feature, or has security settings that would be ignored.
@@ -57,6 +56,17 @@ def check_can_serve(fs: FileSystem, image: MetadataImage, config: BrokerConfig) 
             raise UnsupportedCluster(
                 f"a dynamic broker config cannot be honoured; delete it with Apache Kafka first: {error}"
             ) from None
+
+
+def check_can_serve_alone(fs: FileSystem, image: MetadataImage, config: BrokerConfig) -> None:
+    """Like `check_can_serve`, for a single node, which has no other brokers and may have no object store.
+
+    Args:
+        fs: File system, from which the start of `__remote_log_metadata` is read.
+        image: The stored metadata.
+        config: This node's config. The features in `odradek.allow.unsupported` only cause a warning.
+    """
+    check_can_serve(image, config)
     for feature, reason in _find_unsupported(fs, image, config):
         if feature not in config.allow_unsupported:
             raise UnsupportedCluster(f"{reason}; to accept this, add {feature} to odradek.allow.unsupported")
@@ -82,8 +92,6 @@ def check_no_dynamic_sasl_configs(image: MetadataImage, resolver: ConfigResolver
 
 def _find_unsupported(fs: FileSystem, image: MetadataImage, config: BrokerConfig) -> Iterator[tuple[str, str]]:
     """Yield each key of UNSUPPORTED_FEATURES that is in use, with the reason to reject it."""
-    if config.is_clustered:
-        return  # a cluster has several brokers, and all its topics use the object store
     broker_ids = set(image.brokers)
     for topic in image.topics_by_id.values():
         for partition in topic.partitions:

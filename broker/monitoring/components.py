@@ -22,6 +22,7 @@ from odradek.broker.coordinator.transaction.coordinator import TransactionCoordi
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.health_history import HealthHistory
 from odradek.broker.monitoring.lag.history import LagHistory
+from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.monitoring.sampler import TrafficSampler
@@ -152,7 +153,9 @@ class MonitoredComponents:
         self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
         self.request_errors = RequestErrorLog(self.clock.now_ms)
-        self.peer_offsets = None if self.cluster is None else self.cluster.peer_offsets
+        self.peer_offsets = (
+            PeerOffsets(self.config.node_id, self.clock) if self.cluster is None else self.cluster.peer_offsets
+        )
         self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock)
         # Computes the lag in records and seconds, regardless of ACLs. Set by the monitoring server.
         self.read_lag: Callable[[], Awaitable[LagSnapshot]] = _read_no_lag

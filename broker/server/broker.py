@@ -370,9 +370,7 @@ class Broker:
         await self._runtime.tasks.close()
 
     async def _start_coordinators(self) -> None:
-        self._coordinators = CoordinatorComponents(
-            runtime=self._runtime, partitions=self._storage.partitions, peers=self._peers
-        )
+        self._coordinators = self._mode.create_coordinators()
         self._coordinators.start()
 
     def _reject_blocked_requests(self) -> None:
@@ -428,7 +426,7 @@ class Broker:
             if not runtime.image().access.credentials and set(sasl.verifier.mechanisms) <= set(SCRAM_MECHANISMS):
                 logger.warning("no client can log in until a SCRAM user exists listener=%s", name)
         network.sasl.start(runtime.tasks)
-        unadvertised_routes = {} if self._peers is None else self._get_forwarder().routes()
+        unadvertised_routes = self._get_forwarder().routes() if self._mode.serves_peers else {}
         network.socket_server.open(
             create_dispatcher(self.wrap_routes(routes, runtime.image) | unadvertised_routes),
             create_dispatcher(controller_routes) if controller_names else None,

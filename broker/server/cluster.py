@@ -54,6 +54,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.errors import BrokerStopping
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.server.cluster_coordinators import ClusterCoordinators
 from odradek.broker.server.components import (
     MaintenanceComponents,
     NetworkComponents,
@@ -85,6 +86,7 @@ class ClusterMode:
         InvalidConfig: The store's URL or an environment variable is invalid.
     """
 
+    serves_peers = True
     peers: PeerClient | None = None
     _cluster: ClusterInfo
 
@@ -228,6 +230,11 @@ class ClusterMode:
         self.cluster_monitor.peer_offsets.client = self.peers
         return self.peers
 
+    def create_coordinators(self) -> ClusterCoordinators:
+        """See `BrokerMode`."""
+        assert self.peers is not None
+        return ClusterCoordinators(runtime=self._runtime, partitions=self.storage.partitions, peers=self.peers)
+
     def create_write_handlers(
         self,
         create_produce_api: Callable[..., ProduceApi],
@@ -343,7 +350,7 @@ class ClusterMode:
     async def _load_metadata(self, shared: SharedSteps) -> None:
         runtime, context, controller = self._runtime, self.context, self._controller
         await controller.load(self._cluster.cluster_id)
-        check_can_serve(self.storage.fs, controller.image, runtime.config)
+        check_can_serve(controller.image, runtime.config)
         await shared.apply_configs()
         await log_differing_topic_defaults(
             context.database.metadata_connection, context.writer, runtime.static_resolver

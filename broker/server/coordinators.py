@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from odradek.broker.api.fetch.end_offsets import list_end_offsets
+from odradek.broker.client.peers import Peers
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator, random_member_uuid
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.internal_topics import (
@@ -16,7 +17,7 @@ from odradek.broker.coordinator.runtime.internal_topics import (
     partition_for,
 )
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
-from odradek.broker.coordinator.share.default_persister import DefaultStatePersister, RemoteCall
+from odradek.broker.coordinator.share.default_persister import DefaultStatePersister, ExecuteOperation
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.markers import MarkerAppender, TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
@@ -25,6 +26,7 @@ from odradek.broker.metadata.features import transaction_version
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
 from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.usage import Usage, UsageMeter
@@ -39,25 +41,22 @@ from odradek.config.builders import (
 from odradek.config.share_groups import build_share_group_config
 from odradek.storage.env.disk import Disk
 
-if TYPE_CHECKING:
-    from odradek.broker.cluster.peers.client import PeerClient
-
-STALE_CHECK_INTERVAL_MS = 250
 COORDINATOR_EXECUTOR = "coordinators"
 """Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
 
 class CoordinatorComponents:
-    """The coordinators and the services they share.
+    """The coordinators and the services they share. Cluster mode's subclass routes their calls to other brokers.
 
     Args:
         runtime: The shared components.
         partitions: The hosted partitions.
-        peers: Reaches the other brokers in cluster mode. None on a single node.
+        peers: Reaches the leaders of the other partitions.
+        is_distributed: Whether shards move between brokers, and partitions may have other leaders.
     """
 
     def __init__(
-        self, *, runtime: RuntimeComponents, partitions: PartitionManager, peers: PeerClient | None = None
+        self, *, runtime: RuntimeComponents, partitions: PartitionManager, peers: Peers, is_distributed: bool = False
     ) -> None:
         controller = runtime.controller
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
@@ -69,7 +68,7 @@ class CoordinatorComponents:
         )
         self.producer_ids = ProducerIdManager(controller.allocate_producer_ids)
         self._marker_sender = TransactionMarkerSender(
-            self._route_markers(runtime, peers),
+            self._route_markers(),
             lambda tp: controller.image.partition(tp) is not None,
             runtime.scheduler,
         )
@@ -86,11 +85,12 @@ class CoordinatorComponents:
             transaction_version=lambda: transaction_version(controller.image),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
-            is_clustered=peers is not None,
+            has_remote_leaders=is_distributed,
+            shards_move=is_distributed,
         )
         self.verifier = TransactionVerifier(
             partitions=partitions,
-            verify=self._route_verifications(runtime, peers),
+            verify=self._route_verifications(),
             is_ending=self.transactions.is_ending,
             find_isolated_disk=self._find_isolated_disk,
             config=DynamicConfigCache(runtime.dynamic_config, runtime.image, build_verification_config),
@@ -106,12 +106,11 @@ class CoordinatorComponents:
             now_ms=runtime.clock.now_ms,
             image=runtime.image,
             limit=runtime.limits.offsets,
-            find_partition=partitions.find if peers is None else None,
+            find_partition=self._find_local_partition,
         )
         self.persister = DefaultStatePersister(
-            node_id=runtime.config.node_id,
             coordinator=self.share_state,
-            call_peer=self._route_share_state(runtime, peers),
+            execute=self._route_share_state(),
             tasks=runtime.tasks,
         )
         self.groups = GroupCoordinator(
@@ -131,14 +130,10 @@ class CoordinatorComponents:
             list_end_offsets=partial(list_end_offsets, partitions, runtime.image, peers),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
-            is_clustered=peers is not None,
+            shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
         self.marker_appender.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
-        if peers is not None:
-            runtime.scheduler.schedule_periodic(
-                "stale-coordinators", STALE_CHECK_INTERVAL_MS, self._reload_stale_shards
-            )
 
         def measure_usage() -> Iterator[Usage]:
             for group_shard in self.groups.shards():
@@ -153,42 +148,19 @@ class CoordinatorComponents:
         self.is_usage_known = False  # whether all state has been loaded and measured
         self._usage_meter = UsageMeter(runtime.limits, measure_usage, runtime.clock.monotonic_ns)
 
-    def _route_markers(self, runtime: RuntimeComponents, peers: PeerClient | None) -> MarkerAppender:
-        if peers is None:
-            return self.marker_appender.write_marker
-        from odradek.broker.cluster.peers.transactions import MarkerRouter
+    def _route_markers(self) -> MarkerAppender:
+        return self.marker_appender.write_marker
 
-        return MarkerRouter(
-            node_id=runtime.config.node_id,
-            write_locally=self.marker_appender.write_marker,
-            peers=peers,
-            image=runtime.image,
-            tasks=runtime.tasks,
-        )
+    def _route_verifications(self) -> VerifyPartitions:
+        return self.transactions.verify
 
-    def _route_verifications(self, runtime: RuntimeComponents, peers: PeerClient | None) -> VerifyPartitions:
-        if peers is None:
-            return self.transactions.verify
-        from odradek.broker.cluster.peers.transactions import VerificationRouter
+    def _route_share_state(self) -> ExecuteOperation:
+        return self.share_state.execute
 
-        return VerificationRouter(
-            node_id=runtime.config.node_id,
-            verify_locally=self.transactions.verify,
-            find_coordinator=self.transactions.find_coordinator,
-            peers=peers,
-            tasks=runtime.tasks,
-        )
-
-    def _route_share_state(self, runtime: RuntimeComponents, peers: PeerClient | None) -> RemoteCall | None:
-        if peers is None:
-            return None
-        from odradek.broker.cluster.peers.share_state import ShareStateRouter
-
-        return ShareStateRouter(peers, runtime.tasks)
-
-    def _reload_stale_shards(self) -> None:
-        for coordinator in self.all:
-            coordinator.reload_stale_shards()
+    def _find_local_partition(self, key: tuple[str, int]) -> Partition | None:
+        """Return a hosted partition unless it is replicated, in which case consumers read only durable records."""
+        partition = self._partitions.find(key)
+        return None if partition is None or partition.durability.acknowledgement.is_replicated else partition
 
     async def update_usage(self) -> None:
         """Measure the usage of the memory limits, if that is due."""

@@ -6,13 +6,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.controller.brokers import BrokerRegistration
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.lifecycle import LifecycleStep
 from odradek.broker.server.components import MaintenanceComponents, NetworkComponents, StorageComponents
+from odradek.broker.server.coordinators import CoordinatorComponents
 
 if TYPE_CHECKING:
-    from odradek.broker.cluster.peers.client import PeerClient
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteTierMonitor
     from odradek.broker.remote.reader import RemoteLogReader
@@ -63,6 +64,8 @@ class BrokerMode(Protocol):
 
     storage: StorageComponents
     maintenance: MaintenanceComponents
+    serves_peers: bool
+    """Whether other brokers may forward the console's requests to this one."""
 
     @property
     def remote_reader(self) -> RemoteLogReader | None:
@@ -79,8 +82,11 @@ class BrokerMode(Protocol):
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """Return all steps after the HTTP server's. They must set `runtime.controller`."""
 
-    async def create_peer_client(self, network: NetworkComponents) -> PeerClient | None:
-        """Return the coordinators' client for other brokers, if there can be any. The mode closes it."""
+    async def create_peer_client(self, network: NetworkComponents) -> Peers:
+        """Return the client for other brokers. The mode closes it."""
+
+    def create_coordinators(self) -> CoordinatorComponents:
+        """Return the coordinators, after `create_peer_client`."""
 
     def create_write_handlers(
         self,

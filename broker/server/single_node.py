@@ -11,6 +11,7 @@ from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.background.dir_monitor import LogDirReporter
+from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, build_snapshot_policy, open_metadata_log
@@ -25,6 +26,7 @@ from odradek.broker.server.components import (
     RuntimeComponents,
     StorageComponents,
 )
+from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.mode import SharedSteps, ShutdownControl
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.dirs.manager import LogManager
@@ -43,6 +45,7 @@ class SingleNodeMode:
         InvalidConfig: A setting of tiered storage is invalid.
     """
 
+    serves_peers = False
     _controller: QuorumController
     _dir_reporter: LogDirReporter
     """Like the controller, it is created when the metadata log is opened."""
@@ -100,8 +103,13 @@ class SingleNodeMode:
             LifecycleStep("object store", remote.open_store, remote.close_store),
         )
 
-    async def create_peer_client(self, network: NetworkComponents) -> None:
-        """Return None, because there are no other brokers."""
+    async def create_peer_client(self, network: NetworkComponents) -> NoPeers:
+        """See `BrokerMode`."""
+        return NoPeers()
+
+    def create_coordinators(self) -> CoordinatorComponents:
+        """See `BrokerMode`."""
+        return CoordinatorComponents(runtime=self._runtime, partitions=self.storage.partitions, peers=NoPeers())
 
     def create_write_handlers(
         self,

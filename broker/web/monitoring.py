@@ -61,7 +61,7 @@ class MonitoringServer:
             executors,
             components.clock,
             components.remote_timestamps,
-            components.peer_offsets,
+            peers=components.peer_offsets,
         )
         components.read_lag = self._read_lag
         sources = broker_sources(components, self._lag_monitor)

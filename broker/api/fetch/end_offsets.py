@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from odradek.broker.client.peers import Peers, PeerUnavailable
 from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
@@ -14,9 +15,6 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.messages.list_offsets import (
     LATEST,
 )
-
-if TYPE_CHECKING:
-    from odradek.broker.cluster.peers.client import PeerClient
 
 PARTITIONS_PER_REQUEST: Final = 500
 PARTITION_TIMEOUT_MS: Final = 200
@@ -27,7 +25,7 @@ LIST_OFFSETS_VERSION: Final = 10
 async def list_end_offsets(
     partitions: PartitionManager,
     image: Callable[[], MetadataImage],
-    peers: PeerClient | None,
+    peers: Peers,
     keys: Collection[tuple[bytes, int]],
 ) -> dict[tuple[bytes, int], int]:
     """Return the end offsets that consumers see.
@@ -35,7 +33,7 @@ async def list_end_offsets(
     Args:
         partitions: The hosted partitions.
         image: Returns the current metadata image.
-        peers: Reaches the other leaders. None on a single node.
+        peers: Reaches the other leaders.
         keys: Topic ids and partition indexes.
 
     Returns:
@@ -52,24 +50,20 @@ async def list_end_offsets(
             offsets[topic_id, index] = partition.log.consumable_end_offset
         elif (leader := topic.partitions[index].leader) != NO_LEADER:
             keys_by_leader.setdefault(leader, {})[topic.name, index] = (topic_id, index)
-    if peers is not None and keys_by_leader:
-        from odradek.broker.cluster.peers.client import PeerUnavailable
 
-        async def ask(leader: int, led: dict[tuple[str, int], tuple[bytes, int]]) -> None:
-            names = sorted(led)
-            with suppress(PeerUnavailable):  # the client logs and counts it
-                for start in range(0, len(names), PARTITIONS_PER_REQUEST):
-                    found = await list_peer_offsets(
-                        peers, leader, names[start : start + PARTITIONS_PER_REQUEST], LATEST
-                    )
-                    offsets.update((led[name], offset) for name, offset in found.items())
+    async def ask(leader: int, led: dict[tuple[str, int], tuple[bytes, int]]) -> None:
+        names = sorted(led)
+        with suppress(PeerUnavailable):  # the client logs and counts it
+            for start in range(0, len(names), PARTITIONS_PER_REQUEST):
+                found = await list_peer_offsets(peers, leader, names[start : start + PARTITIONS_PER_REQUEST], LATEST)
+                offsets.update((led[name], offset) for name, offset in found.items())
 
-        await asyncio.gather(*(ask(leader, led) for leader, led in keys_by_leader.items()))
+    await asyncio.gather(*(ask(leader, led) for leader, led in keys_by_leader.items()))
     return offsets
 
 
 async def list_peer_offsets(
-    client: PeerClient, leader: int, keys: Iterable[tuple[str, int]], timestamp: int, *, is_read_committed: bool = False
+    client: Peers, leader: int, keys: Iterable[tuple[str, int]], timestamp: int, *, is_read_committed: bool = False
 ) -> dict[tuple[str, int], int]:
     """Send one ListOffsets request to another broker.
 

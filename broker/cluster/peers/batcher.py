@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import Generic, TypeVar
 
-from odradek.broker.cluster.peers.client import PeerUnavailable
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.runtime.tasks import TaskOwner
 
 K = TypeVar("K", bound=Hashable)

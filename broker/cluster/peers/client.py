@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
@@ -38,10 +39,6 @@ MAX_PENDING_REQUESTS = 256
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 LOG_INTERVAL_S = 30.0
-
-
-class PeerUnavailable(Exception):
-    """A request to another broker got no response. It may still take effect."""
 
 
 class PeerSecurity(NamedTuple):
@@ -85,7 +82,7 @@ class _Peer:
 
 
 class PeerClient:
-    """Sends requests to the other brokers of the cluster.
+    """Sends requests to the other brokers of the cluster. Implements `Peers`.
 
     Args:
         node_id: This broker's id.

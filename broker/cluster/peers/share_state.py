@@ -8,11 +8,14 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple
 
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.cluster.peers.batcher import PeerBatcher
-from odradek.broker.cluster.peers.client import MAX_CONNECTIONS, PeerClient, PeerUnavailable
+from odradek.broker.cluster.peers.client import MAX_CONNECTIONS, PeerClient
+from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
+from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -29,21 +32,30 @@ class _Call(NamedTuple):
 
 
 class ShareStateRouter:
-    """A RemoteCall. Concurrent calls for one broker, API and group share a request, and their writes share a commit.
+    """Runs an operation of the share coordinator on the broker that is responsible for it.
+
+    Concurrent calls for one broker, API and group share a request, and their writes share a commit.
 
     Args:
+        node_id: This broker's id.
+        coordinator: This broker's share coordinator.
         peers: Sends the requests.
         tasks: Runs the requests.
     """
 
-    def __init__(self, peers: PeerClient, tasks: TaskOwner) -> None:
+    def __init__(self, *, node_id: int, coordinator: ShareCoordinator, peers: PeerClient, tasks: TaskOwner) -> None:
+        self._node_id = node_id
+        self._coordinator = coordinator
         self._peers = peers
         self._tasks = tasks
         self._call_ids = count()
         self._batcher = PeerBatcher(tasks, self._send)
 
-    async def __call__(self, node_id: int, api_key: ApiKey, key: SharePartitionKey, request: ShareState) -> ShareState:
-        """Run `ShareCoordinator.execute` on a broker. Without a response, raise COORDINATOR_NOT_AVAILABLE."""
+    async def __call__(self, api_key: ApiKey, key: SharePartitionKey, request: ShareState) -> ShareState:
+        """Like `ShareCoordinator.execute`. Without a response, raise COORDINATOR_NOT_AVAILABLE."""
+        node_id = self._coordinator.find_coordinator(key.coordinator_key)
+        if node_id in (self._node_id, NO_LEADER):
+            return await self._coordinator.execute(api_key, key, request)
         row = await self._batcher.call(node_id, next(self._call_ids), _Call(api_key, key, request))
         if row is None:
             raise ShareStateError(ErrorCode.COORDINATOR_NOT_AVAILABLE)

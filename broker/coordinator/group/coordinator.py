@@ -117,7 +117,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
-        is_clustered: Whether shards move between brokers, and so may miss the deletion of a topic.
+        shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
 
     NAME = "group-coordinator"
@@ -143,10 +143,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
-        is_clustered: bool = False,
+        shards_move: bool = False,
     ) -> None:
         # Set before the base class is initialized, because shards depend on them.
-        self._is_clustered = is_clustered
+        self._shards_move = shards_move
         self._config = config
         self._image = image
         self._consumer_config = consumer_config
@@ -241,7 +241,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     def _on_shard_loaded(self, partition: int, shard: GroupCoordinatorShard) -> None:
         if shard.share_groups:
             self._runtime.submit(partition, GroupCoordinatorShard.remove_deleted_share_topics)
-        if self._is_clustered:
+        if self._shards_move:
             self._runtime.submit(partition, lambda _: shard.delete_orphaned_offsets(self._image()))
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:

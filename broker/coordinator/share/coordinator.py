@@ -62,8 +62,8 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         now_ms: Returns epoch milliseconds.
         image: Returns the current metadata image.
         limit: The memory limit that the state counts towards.
-        find_partition: Returns a hosted partition, or None. Omitted in cluster mode, where consumers read only durable
-            records.
+        find_partition: Returns a hosted partition whose log may have lost consumed records in a power failure. Returns
+            None for any other partition.
     """
 
     NAME = "share-coordinator"
@@ -81,7 +81,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         now_ms: Callable[[], int],
         image: Callable[[], MetadataImage],
         limit: ResourceLimit,
-        find_partition: Callable[[tuple[str, int]], Partition | None] | None = None,
+        find_partition: Callable[[tuple[str, int]], Partition | None],
     ) -> None:
         super().__init__(
             node_id,
@@ -168,14 +168,13 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         )
 
     def _on_shard_loaded(self, partition: int, shard: ShareCoordinatorShard) -> None:
-        if self._find_partition is not None:
-            self._runtime.submit(partition, methodcaller("truncate_to_logs"))
+        self._runtime.submit(partition, methodcaller("truncate_to_logs"))
         # The metadata that made this broker the leader is later than any that an earlier coordinator acted on.
         self._runtime.submit(partition, methodcaller("delete_missing_partitions"))
 
     def _find_log(self, key: SharePartitionKey) -> PartitionLog | None:
         topic = self._image().topics_by_id.get(key.topic_id)
-        hosted = self._find_partition((topic.name, key.partition)) if topic and self._find_partition else None
+        hosted = self._find_partition((topic.name, key.partition)) if topic else None
         return hosted.log if hosted is not None and hosted.is_leader else None
 
     def _start_periodic_tasks(self) -> None:

@@ -10,13 +10,12 @@ from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
-from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.runtime.slicing import gather_sliced
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
-RemoteCall = Callable[[int, ApiKey, SharePartitionKey, ShareState], Awaitable[ShareState]]
-"""Like `ShareCoordinator.execute`, on the broker with the given node id."""
+ExecuteOperation = Callable[[ApiKey, SharePartitionKey, ShareState], Awaitable[ShareState]]
+"""Runs `ShareCoordinator.execute` on the share-partition's coordinator."""
 
 RETRY_TIMEOUT_S = 10.0
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.01, 0.5
@@ -32,9 +31,8 @@ class DefaultStatePersister:
     """Implements `Persister`. Mirrors Kafka's DefaultStatePersister and PersisterStateManager.
 
     Args:
-        node_id: This broker's id.
         coordinator: This broker's share coordinator.
-        call_peer: Reaches the other brokers. None on a single node.
+        execute: Runs each attempt.
         tasks: Runs the creation of `__share_group_state`.
         retry_timeout_s: No attempt starts later than this after the first.
     """
@@ -42,15 +40,13 @@ class DefaultStatePersister:
     def __init__(
         self,
         *,
-        node_id: int,
         coordinator: ShareCoordinator,
-        call_peer: RemoteCall | None,
+        execute: ExecuteOperation,
         tasks: TaskSpawner,
         retry_timeout_s: float = RETRY_TIMEOUT_S,
     ) -> None:
-        self._node_id = node_id
         self._coordinator = coordinator
-        self._call_peer = call_peer
+        self._execute = execute
         self._tasks = tasks
         self._retry_timeout_s = retry_timeout_s
 
@@ -107,11 +103,7 @@ class DefaultStatePersister:
             if coordinator.is_internal_topic_missing:  # in a task, because callers may use `start_inline`
                 await asyncio.shield(self._tasks.spawn("share-state-topic", coordinator.ensure_topic()))
             try:
-                if self._call_peer is not None:
-                    node_id = coordinator.find_coordinator(key.coordinator_key)
-                    if node_id not in (self._node_id, NO_LEADER):
-                        return await self._call_peer(node_id, api_key, key, request)
-                return await coordinator.execute(api_key, key, request)
+                return await self._execute(api_key, key, request)
             except ShareStateError as error:
                 code = error.error_code
                 if code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION and coordinator.partition_exists(key):

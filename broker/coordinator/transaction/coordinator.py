@@ -61,7 +61,7 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 COMPLETION_WAIT_MS = 1_000
-"""How long EndTxn waits for the markers in cluster mode."""
+"""How long EndTxn waits for the markers if they may be written by other brokers."""
 MAX_ADD_ATTEMPTS = 16
 
 
@@ -139,8 +139,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
-        is_clustered: Whether partition leaders may be other brokers. EndTxn then waits for the markers. Transaction
-            timeouts start again when a shard is loaded, because producers could not end their transactions before.
+        has_remote_leaders: Whether partition leaders may be other brokers. EndTxn then waits for the markers.
+        shards_move: Whether shards move between brokers. Transaction timeouts then start again when a shard is loaded,
+            because producers could not end their transactions before.
     """
 
     NAME = "transaction-coordinator"
@@ -162,9 +163,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
-        is_clustered: bool = False,
+        has_remote_leaders: bool = False,
+        shards_move: bool = False,
     ) -> None:
-        self._is_clustered = is_clustered
+        self._has_remote_leaders = has_remote_leaders
+        self._shards_move = shards_move
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
         self._limits = limits
         self._time_source = time_source
@@ -199,7 +202,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared, self._limits)
 
     def _on_shard_loaded(self, partition: int, shard: TransactionShard) -> None:
-        if self._is_clustered:
+        if self._shards_move:
             shard.timeouts_start_ms = self._now_ms()
 
     def _partition_for(self, transactional_id: str) -> int:
@@ -263,7 +266,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         """
         # The leaders of several partitions add them at the same time, but a batch holds only one change per id. Trying
         # again queues the request behind that batch, which is much faster than the leader's retry backoff.
-        for attempts_left in reversed(range(MAX_ADD_ATTEMPTS if self._is_clustered else 1)):
+        for attempts_left in reversed(range(MAX_ADD_ATTEMPTS if self._has_remote_leaders else 1)):
             try:
                 return await self._runtime.execute(
                     self._partition_for(transactional_id),
@@ -359,7 +362,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 new_producer_id=new_producer_id,
             ),
         )
-        if self._is_clustered:
+        if self._has_remote_leaders:
             await self._wait_for_completion(transactional_id, is_required=next_producer == producer)
         elif not is_commit and next_producer == producer:
             try:

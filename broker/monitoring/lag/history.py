@@ -106,10 +106,10 @@ class EndOffsets:
 
     Args:
         partitions: The partitions hosted on this broker.
-        peers: The offsets of partitions that other brokers lead. None on a single node.
+        peers: The offsets of partitions that other brokers lead.
     """
 
-    def __init__(self, partitions: PartitionManager, peers: PeerOffsets | None) -> None:
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets) -> None:
         self._partitions = partitions
         self._peers = peers
         self._by_topic: dict[str, dict[int, int | None]] = {}
@@ -145,13 +145,13 @@ class EndOffsets:
         """Return the log start offset of a partition, or 0 if it is unknown."""
         if (partition := self._partitions.find((topic, index))) is not None:
             return partition.log.log_start_offset
-        peer = None if self._peers is None else self._peers.partitions.get((topic, index))
+        peer = self._peers.partitions.get((topic, index))
         return 0 if peer is None else peer.start_offset
 
     def _find(self, topic: str, index: int) -> int | None:
         if (partition := self._partitions.find((topic, index))) is not None:
             return partition.log.consumable_end_offset if partition.is_leader else None
-        peer = None if self._peers is None else self._peers.partitions.get((topic, index))
+        peer = self._peers.partitions.get((topic, index))
         return None if peer is None else peer.end_offset
 
 
@@ -160,7 +160,7 @@ class LagHistory:
 
     Args:
         partitions: The partitions hosted on this broker.
-        peers: The offsets of partitions that other brokers lead. None on a single node.
+        peers: The offsets of partitions that other brokers lead.
         clock: Source of wall clock and monotonic time.
 
     Attributes:
@@ -169,7 +169,7 @@ class LagHistory:
             the time of the first sample in which that was the case.
     """
 
-    def __init__(self, partitions: PartitionManager, peers: PeerOffsets | None, clock: Clock) -> None:
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets, clock: Clock) -> None:
         self._partitions = partitions
         self._peers = peers
         self._clock = clock
@@ -201,7 +201,7 @@ class LagHistory:
         """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
         shards = coordinator.shards()
         groups = [(shard, group) for shard in shards for group in shard.all_groups()]
-        if groups and self._peers is not None:
+        if groups:
             await self._peers.refresh(image, shards)
         share_positions: dict[str, dict[str, list[_Position]]] = {}
         if share_groups := [group for _, group in groups if group.group_type == "share"]:

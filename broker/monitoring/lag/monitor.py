@@ -38,7 +38,7 @@ class LagMonitor:
         executors: Executors for timestamp lookups and the lazy import.
         clock: Source of wall clock and monotonic time.
         remote: Looks up timestamps in the remote tier. None if there is none.
-        peers: Provides the offsets of partitions that other brokers lead. None on a single node.
+        peers: Provides the offsets of partitions that other brokers lead.
     """
 
     def __init__(
@@ -47,7 +47,8 @@ class LagMonitor:
         executors: Executors,
         clock: Clock,
         remote: RemoteTimestampSearch | None = None,
-        peers: PeerOffsets | None = None,
+        *,
+        peers: PeerOffsets,
     ) -> None:
         self._peers = peers
         self._remote = remote
@@ -104,9 +105,8 @@ class LagMonitor:
             self._timestamp_cache = cache_class(
                 self._executors, self._clock.monotonic_ns, self._partitions.handle_storage_failure, self._remote
             )
-        if self._peers is not None:
-            await self._peers.refresh(image, shards)
-        peers = {} if self._peers is None else self._peers.partitions
+        await self._peers.refresh(image, shards)
+        peers = self._peers.partitions
         cache = self._timestamp_cache
         maybe_yield = TimeSlice.for_scan(self._clock.monotonic_ns).maybe_yield
         collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms, maybe_yield)

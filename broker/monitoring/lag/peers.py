@@ -10,17 +10,19 @@ import asyncio
 from collections import defaultdict
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_peer_offsets
-from odradek.broker.cluster.peers.client import PeerClient, PeerUnavailable
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.monitoring.lag.timestamps import EndOffsetHistory
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.env.clock import Clock, monotonic_ms
+
+if TYPE_CHECKING:
+    from odradek.broker.cluster.peers.client import PeerClient
 
 MAX_PARTITIONS: Final = 20_000
 CACHE_MS: Final = 1_000
@@ -37,6 +39,8 @@ class PeerPartition:
     __slots__ = ("end_offset", "history", "start_offset", "topic_id")
 
     def __init__(self, topic_id: bytes) -> None:
+        from odradek.broker.monitoring.lag.timestamps import EndOffsetHistory
+
         self.topic_id = topic_id
         self.start_offset = 0
         self.end_offset: int | None = None
@@ -59,7 +63,7 @@ class PeerOffsets:
         clock: Source of wall clock and monotonic time.
 
     Attributes:
-        client: Set during startup, before the first refresh.
+        client: Set once this broker can reach others. Without it, `partitions` stays empty.
         partitions: By topic and index. Each refresh replaces the dictionary.
     """
 

@@ -15,7 +15,7 @@ from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import metadata_log_path
 from odradek.broker.metadata.log import replay_as_sole_voter
-from odradek.broker.metadata.takeover import check_can_serve
+from odradek.broker.metadata.takeover import check_can_serve_alone
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, MigrationError
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
@@ -179,7 +179,7 @@ class SourceNode:
         assert properties is not None
         self.fingerprint = digest.hexdigest()
         self.image = replay_as_sole_voter(self._fs, metadata_path, properties.cluster_id, properties.node_id).image
-        check_can_serve(self._fs, self.image, self._config._replace(node_id=properties.node_id))
+        check_can_serve_alone(self._fs, self.image, self._config._replace(node_id=properties.node_id))
 
     def find_own_topic_defaults(self) -> list[str]:
         """Return `key=value` for the topic defaults from this node's static and per-broker configs. Requires `read`."""

@@ -265,7 +265,7 @@ class GroupRig:
             persister=self.persister,
             list_end_offsets=self._list_end_offsets,
             run_in_executor=run_inline,
-            is_clustered=is_clustered,
+            shards_move=is_clustered,
         )
         handlers = (
             FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID, self.image, StubCoordinator()),

@@ -157,7 +157,8 @@ class TransactionRig:
             now_ms=self.time.wall_ms,
             transaction_version=lambda: self.server_version,
             run_in_executor=run_inline,
-            is_clustered=is_clustered,
+            has_remote_leaders=is_clustered,
+            shards_move=is_clustered,
         )
         handlers = (
             InitProducerIdApi(self.producer_ids, self.coordinator),

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
@@ -189,10 +190,9 @@ class ConsumptionReader:
     async def _add_peer_transactions(self, lags: Mapping[tuple[str, str], Sequence[PartitionLag]]) -> None:
         """Ask other leaders for the last stable offsets of the stuck partitions."""
         peers = self._components.peer_offsets
-        if peers is None or (client := peers.client) is None:
+        if (client := peers.client) is None:
             return
         from odradek.broker.api.fetch.end_offsets import list_peer_offsets
-        from odradek.broker.cluster.peers.client import PeerUnavailable
         from odradek.protocol.messages.list_offsets import LATEST
 
         stuck = {(topic, each.partition) for (_, topic), partitions in lags.items() for each in find_stuck(partitions)}

@@ -90,8 +90,7 @@ async def read_groups(
 
 
 async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:
-    if components.peer_offsets is not None:
-        await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
+    await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
     return EndOffsets(components.partitions, components.peer_offsets)
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from odradek.broker.api import forwarding
 from odradek.broker.api.forwarding import RequestForwarder
+from odradek.broker.client.peers import NoPeers
 from odradek.broker.network.route import RequestContext
 from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, Acl
 from odradek.broker.security.audit import AuditLog
@@ -68,7 +69,9 @@ async def send(server: FakeSocketServer, context: RequestContext, **fields: Any)
         "request_principal": b"User:alice",
         "client_host_address": bytes([192, 0, 2, 7]),
     }
-    response = await RequestForwarder(cast(Any, server), None).envelope(EnvelopeRequest(**defaults | fields), context)
+    response = await RequestForwarder(cast(Any, server), NoPeers()).envelope(
+        EnvelopeRequest(**defaults | fields), context
+    )
     await asyncio.sleep(0)  # the connection closes
     return response.error_code or server.identities[0]
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.cluster.peers import client as peers
-from odradek.broker.cluster.peers.client import PeerClient, PeerSecurity, PeerUnavailable
+from odradek.broker.cluster.peers.client import PeerClient, PeerSecurity
 from odradek.broker.cluster.peers.security import load_peer_security
 from odradek.broker.metadata.image import BrokerImage, EndpointImage, MetadataImage
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE, SCRAM_LOGIN_MODULE

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.api.groups.share_state import ShareStateApi
-from odradek.broker.cluster.peers.client import PeerUnavailable
+from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.cluster.peers.share_state import ShareStateRouter
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.coordinator.share import coordinator as coordinator_module
@@ -71,10 +71,10 @@ class Rig:
             now_ms=self.time.wall_ms,
             image=lambda: self.image,
             limit=self.limit,
-            find_partition=(lambda _: hosted) if starts else None,
+            find_partition=lambda _: hosted if starts else None,
         )
         self.persister = DefaultStatePersister(
-            node_id=NODE_ID, coordinator=self.coordinator, call_peer=None, tasks=self.tasks, retry_timeout_s=0
+            coordinator=self.coordinator, execute=self.coordinator.execute, tasks=self.tasks, retry_timeout_s=0
         )
         if log is not None:
             self.coordinator.update_leadership(1, [0])
@@ -241,7 +241,7 @@ async def test_a_failed_write_changes_nothing(rig: Rig) -> None:
 
 
 async def test_the_persister_retries_until_the_shard_has_loaded(rig: Rig) -> None:
-    persister = DefaultStatePersister(node_id=NODE_ID, coordinator=rig.coordinator, call_peer=None, tasks=rig.tasks)
+    persister = DefaultStatePersister(coordinator=rig.coordinator, execute=rig.coordinator.execute, tasks=rig.tasks)
     rig.log.lease.clear()
     is_done, read = start_inline(persister.read(KEY, leader_epoch=0))
     assert not is_done
@@ -338,8 +338,8 @@ class LoopbackPeers:
 
 async def test_calls_to_another_broker_are_retried_and_batched(rig: Rig) -> None:
     peers: Any = LoopbackPeers(rig.coordinator)
-    router = ShareStateRouter(peers, rig.tasks)
-    rig.persister = DefaultStatePersister(node_id=0, coordinator=rig.coordinator, call_peer=router, tasks=rig.tasks)
+    router = ShareStateRouter(node_id=0, coordinator=rig.coordinator, peers=peers, tasks=rig.tasks)
+    rig.persister = DefaultStatePersister(coordinator=rig.coordinator, execute=router, tasks=rig.tasks)
     assert await rig.persister.initialize({KEY: 3, OTHER_KEY: 4}, state_epoch=2) == {}
     request_count = peers.request_count
     await asyncio.gather(*(rig.accept(offset, start_offset=3) for offset in range(4, 9)))

@@ -14,6 +14,7 @@ from odradek.broker.coordinator.group.offsets import OffsetMetadataManager
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.monitoring.lag.monitor import LagMonitor
+from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.runtime.executors import Executors
 from odradek.protocol.records.builder import build_batch
@@ -29,7 +30,7 @@ class LagHarness:
         self.host = host
         self.groups: dict[str, Any] = {}
         self.offsets = OffsetMetadataManager()
-        self.monitor = LagMonitor(host.manager, host.executors, host.clock)
+        self.monitor = LagMonitor(host.manager, host.executors, host.clock, peers=PeerOffsets(1, host.clock))
         self.shard: GroupCoordinatorShard = SimpleNamespace(  # type: ignore[assignment]
             all_groups=lambda: iter(self.groups.values()), offsets=self.offsets
         )

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from odradek.broker.monitoring.lag import monitor
+from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.remote import timestamps
 from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.builder import build_batch
@@ -22,7 +23,9 @@ async def tiered(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncI
     monkeypatch.setattr(monitor, "LOOKUP_TIMEOUT_SECONDS", 60)
     host = harness.host
     async with open_tiered_host(host) as tiered:
-        harness.monitor = monitor.LagMonitor(host.manager, host.executors, host.clock, tiered.reader.timestamps)
+        harness.monitor = monitor.LagMonitor(
+            host.manager, host.executors, host.clock, tiered.reader.timestamps, peers=PeerOffsets(1, host.clock)
+        )
         appended = [build_batch([(None, b"v")], timestamp=NOW_MS - 1000 * age) for age in range(100, 0, -1)]
         tiered.upload(tiered.create("t"), map(bytes, appended), chunk_batches=50)
         harness.produce("t")

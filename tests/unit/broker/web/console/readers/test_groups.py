@@ -14,6 +14,7 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.web.console.model import GroupRow, MemberRow, OffsetRow
 from odradek.broker.web.console.readers.groups import (
     MAX_ASSIGNMENT_BYTES,
@@ -76,7 +77,9 @@ async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> Non
 
 
 def compute_lag(harness: StatusHarness, topic: str, offset: int) -> int | None:
-    [(_, _, lag)] = EndOffsets(harness.host.manager, None).compute_lags(topic, {0: CommittedOffset(offset, -1, "", 0)})
+    [(_, _, lag)] = EndOffsets(harness.host.manager, PeerOffsets(1, harness.host.clock)).compute_lags(
+        topic, {0: CommittedOffset(offset, -1, "", 0)}
+    )
     return lag
 
 

@@ -1,0 +1,30 @@
+"""The interface through which a broker sends requests to the other brokers of its cluster."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+
+class PeerUnavailable(Exception):
+    """A request to another broker got no response. It may still take effect."""
+
+
+class Peers(Protocol):
+    """Reaches the other brokers. Implemented by `NoPeers` and by cluster mode's `PeerClient`."""
+
+    async def request(self, node_id: int, message: Any, version: int, *, timeout_s: float = ...) -> Any:
+        """Send a request to a broker and return its response, or raise PeerUnavailable."""
+
+    def report_denied(self, node_id: int) -> None:
+        """Log that a broker responded with CLUSTER_AUTHORIZATION_FAILED."""
+
+
+class NoPeers:
+    """The peers of a single node."""
+
+    async def request(self, node_id: int, message: Any, version: int, *, timeout_s: float = 0) -> Any:
+        """Raise PeerUnavailable."""
+        raise PeerUnavailable(f"broker {node_id}: this broker is not a member of a cluster")
+
+    def report_denied(self, node_id: int) -> None:
+        """Do nothing, because no request gets a response."""
