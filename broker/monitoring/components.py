@@ -48,7 +48,7 @@ from odradek.storage.env.clock import Clock
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
     from odradek.broker.monitoring.cluster import ClusterMonitor
-    from odradek.broker.monitoring.remote import RemoteTierMonitor
+    from odradek.broker.monitoring.remote import RemoteProblem, RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
 
 HTTP_EXECUTOR = "http"
@@ -164,6 +164,11 @@ class MonitoredComponents:
         """Add a sample to `lag_history`, unless the coordinators have not started."""
         if (coordinators := self.get_coordinators()) is not None:
             await self.lag_history.take_sample(coordinators.groups, coordinators.image)
+
+    def find_service_problems(self) -> list[RemoteProblem]:
+        """Return the faults of the object store and of the cluster's database, if this broker uses them."""
+        problems = [] if self.remote is None or self.not_ready_reason else self.remote.find_problems()
+        return problems if self.cluster is None else [*problems, *self.cluster.find_problems()]
 
     @property
     def is_large(self) -> bool:

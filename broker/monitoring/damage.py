@@ -38,8 +38,5 @@ def describe_storage_problems(components: MonitoredComponents) -> list[str]:
         problems.append(f"Damaged partitions: {names}{f' and {unnamed_count} more' if unnamed_count > 0 else ''}.")
     if not problems and (offline_count := components.partitions.offline_count):
         problems.append(f"Offline partitions: {offline_count}.")
-    if components.remote is not None and not components.not_ready_reason:
-        problems += (f"{problem.summary}: {problem.detail}." for problem in components.remote.find_problems())
-    if components.cluster is not None:
-        problems += (f"{problem.summary}: {problem.detail}." for problem in components.cluster.find_problems())
+    problems += (f"{problem.summary}: {problem.detail}." for problem in components.find_service_problems())
     return problems

@@ -130,16 +130,16 @@ def _list_partitions(broker: MonitoredComponents) -> Rows[_ReportedPartition]:
     """Yield the partitions that this broker reports. The controller reports those without a leader."""
     if (coordinators := broker.get_coordinators()) is None:
         return
-    node_id, is_clustered = broker.config.node_id, broker.cluster is not None
+    node_id = broker.config.node_id
     reported_leaders = (node_id,) if _get_controller_image(broker) is None else (node_id, NO_LEADER)
     for topic in coordinators.image.topics_by_name.values():
         for index, image in enumerate(topic.partitions):
-            if is_clustered and image.leader not in reported_leaders:
+            if broker.cluster is not None and image.leader not in reported_leaders:
                 yield None
                 continue
             partition = broker.partitions.find((topic.name, index))
             log = partition.log if partition is not None and partition.is_leader else None
-            is_under_replicated = len(image.isr) < len(image.replicas) and not is_clustered
+            is_under_replicated = len(image.isr) < len(image.replicas) and broker.cluster is None
             yield (topic.name, str(index)), _ReportedPartition(image, log, is_under_replicated)
 
 

@@ -114,10 +114,7 @@ def _check_certificates(components: MonitoredComponents) -> Iterator[Finding]:
 
 def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
     remote = None if components.not_ready_reason else components.remote
-    faults = [] if remote is None else remote.find_problems()
-    if components.cluster is not None:
-        faults += components.cluster.find_problems()
-    for fault in faults:
+    for fault in components.find_service_problems():
         if fault.kind is not None:
             yield Finding(Problem[fault.kind], fault.summary, Visibility.CLUSTER, detail=fault.detail)
     if remote is not None:

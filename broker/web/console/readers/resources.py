@@ -152,7 +152,8 @@ async def _read_topics(
                 pending_count = (pending_count or 0) + partition_pending_count
             if components.remote is not None and (tiered := components.remote.describe_log(log)) is not None:
                 remote_size_bytes = (remote_size_bytes or 0) + tiered.remote_bytes
-                copy_lag_bytes = (copy_lag_bytes or 0) + tiered.copy_lag_bytes
+                if not log.config.is_cache:
+                    copy_lag_bytes = (copy_lag_bytes or 0) + tiered.copy_lag_bytes
         rates = components.sampler.topic_rates(topic.name)
         rows.append(
             TopicRow(
@@ -167,7 +168,7 @@ async def _read_topics(
                 bytes_out=rates.bytes_out if rates else None,
                 pending_count=pending_count,
                 remote_size_bytes=remote_size_bytes,
-                copy_lag_bytes=copy_lag_bytes if components.cluster is None else None,
+                copy_lag_bytes=copy_lag_bytes,
                 elsewhere_count=elsewhere_count,
             )
         )
@@ -269,5 +270,5 @@ def _build_partition_row(
         next_due_ms=None if delivery is None else delivery.due_ms,
         local_log_start_offset=None if tiered is None else log.local_log_start_offset,
         remote_size_bytes=None if tiered is None else tiered.remote_bytes,
-        copy_lag_bytes=None if tiered is None or components.cluster is not None else tiered.copy_lag_bytes,
+        copy_lag_bytes=None if tiered is None or log.config.is_cache else tiered.copy_lag_bytes,
     )
