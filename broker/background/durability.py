@@ -192,8 +192,15 @@ class LogFlusher:
     Producers never wait for a flush that flush.ms triggered.
     """
 
-    def __init__(self, runner: IoPlanRunner, now_ms: Callable[[], int], on_synced: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        runner: IoPlanRunner,
+        now_ms: Callable[[], int],
+        on_synced: Callable[[], None],
+        on_flushed: Callable[[Partition], None],
+    ) -> None:
         self._runner = runner
+        self._on_flushed = on_flushed
         self._now_ms = now_ms
         self._on_synced = on_synced
         self._tasks = TaskOwner("flushes")
@@ -203,7 +210,6 @@ class LogFlusher:
         self._is_closing = False
         self._timers: dict[Partition, _FlushTimer] = {}
         self._has_flushed_sealed_segments = False  # reset by poll_sealed_segments_flushed
-        self.on_flushed: Callable[[Partition], None] | None = None  # set if tiered storage is enabled
         self.latency_seconds = Histogram()
 
     @property
@@ -297,8 +303,7 @@ class LogFlusher:
                     await self._flush(partition, target_offset, may_skip_indexes=not waiters)
                 finally:
                     _complete_waiters(waiters)
-                if self.on_flushed is not None:
-                    self.on_flushed(partition)
+                self._on_flushed(partition)
         except Exception as failure:  # The flush will never complete, so fail the requests that are waiting for it.
             partition.fail_waiting_requests(failure)
             raise
@@ -484,15 +489,21 @@ class DurabilityManager:
         clock: Time source for flush.ms and latency metrics.
         page_cache: Broker-wide limit on written data kept in the page cache.
         drop_cached: Evicts a (path, position, size) range from the page cache.
+        on_flushed: Called after each flush.
     """
 
     def __init__(
-        self, executors: Executors, clock: Clock, page_cache: PageCacheBudget, drop_cached: DropCached
+        self,
+        executors: Executors,
+        clock: Clock,
+        page_cache: PageCacheBudget,
+        drop_cached: DropCached,
+        on_flushed: Callable[[Partition], None] = lambda partition: None,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
-        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction)
+        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
         self.direct_writes = DirectWriteScheduler(runner)
         self.start_direct_write = self.direct_writes.start

@@ -33,6 +33,7 @@ from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import DirFailureCallback, PartitionHosting, PartitionManager
+from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import DescriptorShortageHandler
 from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
@@ -131,6 +132,7 @@ class StorageComponents:
         create_hosting: Returns the mode's hosting of the given partitions and logs.
         on_dir_failure: Called once per failed directory.
         while_disk_blocked: Called repeatedly while a disk is stalled or completely full.
+        on_flushed: Called after each flush of a partition.
         fails_stalled_dirs: Whether a directory goes offline when it has stalled for log.dir.failure.timeout.ms.
     """
 
@@ -144,6 +146,7 @@ class StorageComponents:
         create_hosting: Callable[[PartitionManager, LogManager], PartitionHosting],
         on_dir_failure: DirFailureCallback,
         while_disk_blocked: Callable[[], None],
+        on_flushed: Callable[[Partition], None] = lambda partition: None,
         fails_stalled_dirs: bool = False,
     ) -> None:
         self._runtime = runtime
@@ -181,7 +184,9 @@ class StorageComponents:
             thread_count=log_manager_config.recovery_threads_per_data_dir,
             monotonic_ns=runtime.clock.monotonic_ns,
         )
-        self.background_io = DurabilityManager(runtime.executors, runtime.clock, page_cache, self.fs.drop_cached)
+        self.background_io = DurabilityManager(
+            runtime.executors, runtime.clock, page_cache, self.fs.drop_cached, on_flushed
+        )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
             clock=runtime.clock,

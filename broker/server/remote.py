@@ -12,6 +12,7 @@ from odradek.broker.metadata.controller.quorum_controller import QuorumControlle
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.monitoring.remote import STORE_RECHECK_INTERVAL_MS, RemoteTierMonitor
+from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.claimer import StoreClaimer
 from odradek.broker.remote.fence import StoreFence
 from odradek.broker.remote.reader import MAINTENANCE_INTERVAL_MS
@@ -102,7 +103,6 @@ class RemoteComponents:
             delete_old_segments=maintenance.retention.delete_old_segments,
             checkpoint_log_start_offsets=maintenance.checkpoints.checkpoint_log_start_offsets,
         )
-        storage.background_io.flusher.on_flushed = self._manager.on_flushed
         await self.reader.start()
         await self._manager.load(controller.removed_tiered_ids)
 
@@ -110,6 +110,11 @@ class RemoteComponents:
         """Prepare for a committed metadata update, which is published afterwards."""
         if self._manager is not None:
             await self._manager.before_metadata_update(delta, image)
+
+    def on_flushed(self, partition: Partition) -> None:
+        """Copy the segments that a flush has covered. Does nothing before `load`."""
+        if self._manager is not None:
+            self._manager.on_flushed(partition)
 
     def can_snapshot(self, controller: QuorumController) -> bool:
         """Return whether the catalog knows all deletions of tiered topics, which a metadata snapshot would hide."""

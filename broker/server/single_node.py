@@ -16,6 +16,7 @@ from odradek.broker.metadata.controller.quorum_controller import QuorumControlle
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, build_snapshot_policy, open_metadata_log
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.single_node import SingleNodeHosting
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
@@ -60,6 +61,7 @@ class SingleNodeMode:
             create_hosting=self._create_hosting,
             on_dir_failure=lambda log_dir, failure: self._dir_reporter.on_dir_failure(log_dir, failure),
             while_disk_blocked=while_disk_blocked,
+            on_flushed=self._on_flushed,
         )
         self.maintenance = maintenance = MaintenanceComponents(runtime=runtime, storage=storage)
         self._remote: RemoteComponents | None = None
@@ -74,6 +76,10 @@ class SingleNodeMode:
     def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> SingleNodeHosting:
         self._hosting = SingleNodeHosting(partitions, logs=logs, node_id=self._runtime.config.node_id)
         return self._hosting
+
+    def _on_flushed(self, partition: Partition) -> None:
+        if self._remote is not None:
+            self._remote.on_flushed(partition)
 
     def lifecycle_steps(self, shared: SharedSteps) -> Sequence[LifecycleStep]:
         """See `BrokerMode`."""
