@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import create_autospec
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
 from odradek.broker.partition.internal_log import InternalTopicLog
-from odradek.broker.partition.manager import PartitionHosting
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from tests.support.clocks import NOW_MS
@@ -58,8 +57,7 @@ async def test_open_waits_only_for_an_offline_partition_that_will_reopen(hosted:
     with pytest.raises(PartitionOffline):
         await log.open(0, lambda: False)
 
-    manager.hosting = create_autospec(PartitionHosting, instance=True)
-    manager.hosting.has_lease.return_value = manager.hosting.will_reopen.return_value = True
+    manager.hosting = Mock(will_reopen=lambda tp: True, wait_until_open=AsyncMock())
     opening = asyncio.create_task(log.open(0, lambda: False))
     await settle()
     assert not opening.done()
