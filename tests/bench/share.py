@@ -92,7 +92,8 @@ def measure(broker: BrokerProcess, jvm: Generator, case: Case, seconds: float) -
     with broker.connect() as connection:
         join_share_group(connection, group, TOPIC)
     with start_consumers(broker, jvm, case, group) as load:
-        assert any(load.call(JOIN_S)["records"] for _ in range(20)), f"{case} received nothing"
+        join_s = min(JOIN_S, seconds)
+        assert any(load.call(join_s)["records"] for _ in range(int(20 / join_s))), f"{case} received nothing"
         meter = process.CpuMeter(broker.pid)
         report = load.call(seconds)
         cpu = meter.read()
@@ -123,11 +124,13 @@ def run(bench: Bench) -> None:
         while time.monotonic() < end_s:  # small fetches are frequent, which the JIT compiler needs
             for library in dict.fromkeys(PARTS[name].client for name in bench.selected):
                 measure(brokers[1], jvm, Case(library, "tuned", 10), 4 * bench.scale)
-        for name in bench.selected:
+
+        def compare(name: str, bench: Bench) -> None:
             measure_case = partial(measure, jvm=jvm, case=PARTS[name], seconds=MEASURE_S * bench.scale)
             for samples in zip(*take_turns(brokers, bench.rounds, measure_case), strict=True):
                 for (label, unit, target), ours, theirs in zip(COLUMNS, *samples, strict=True):
                     bench.add(f"{name}: {label}", unit, ours, target, reference=theirs)
-            bench.flush()
+
+        bench.run_parts({name: partial(compare, name) for name in PARTS})
         ours, theirs = (process.resident_megabytes(broker.pid) for broker in brokers)
         bench.add("RSS", "MB", ours, "ratio <= 0.1", reference=theirs)

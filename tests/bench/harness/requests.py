@@ -99,8 +99,10 @@ def produce_to_all(client: RawClient, topic: str, partitions: int, batch: bytes,
     for first in range(0, partitions, PARTITIONS_PER_REQUEST):
         indexes = range(first, min(first + PARTITIONS_PER_REQUEST, partitions))
         request = produce(client, topic, dict.fromkeys(indexes, batch), acks)
-        for _ in range(count - 1):
-            _check_produce_response(exchange(client, request.frame))
+        for block in request.repeat(count - 1, 8):
+            client.socket.sendall(block.frame)
+            for _ in range(len(block.frame) // len(request.frame)):
+                _check_produce_response(client.receive_frame())
 
 
 def _check_produce_response(response: bytes) -> None:

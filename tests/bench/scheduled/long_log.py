@@ -28,7 +28,7 @@ def _measure(bench: Bench, name: str, segment_bytes: int) -> None:
     count = bench.scaled(BATCHES)
     with bench.run_broker() as (broker, client):
         client.create_topic(TOPIC, delivery_mode="scheduled", segment_bytes=str(segment_bytes))
-        due_ms = now_ms() + bench.scaled(FIRST_BATCH_DELAY_MS)
+        due_ms = topics.choose_due_ms(bench, FIRST_BATCH_DELAY_MS)
         client.append(TOPIC, batch_at(due_ms), acks=1)
         request = requests.produce(client, TOPIC, {0: batch_at(now_ms() - 60_000, BATCH_BYTES - 61 - 12)})
         requests.send_pipelined(client.address, request.repeat(count - 1, REQUESTS_PER_SEND), MAX_IN_FLIGHT)

@@ -60,7 +60,7 @@ def _measure_release(bench: Bench, partitions: int, count: int) -> None:
     name = f"{count * partitions:,} due at once, {partitions:,} partitions"
     with bench.run_broker() as (broker, client):
         client.create_topic(TOPIC, partitions, delivery_mode="scheduled")
-        due_ms = now_ms() + bench.scaled(8_000) + 10 * partitions
+        due_ms = topics.choose_due_ms(bench, 8_000) + 10 * partitions
         produce_to_all(client, TOPIC, partitions, batch_at(due_ms), count)
         with open_pool(client.address, partitions) as pool:
             for index in range(partitions):

@@ -5,7 +5,7 @@ import time
 from tests.bench.harness import process
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.connection_pool import open_pool
-from tests.bench.harness.requests import now_ms, produce_to_all
+from tests.bench.harness.requests import produce_to_all
 from tests.bench.scheduled import topics
 from tests.bench.scheduled.topics import TOPIC, batch_at
 
@@ -29,7 +29,7 @@ def run(bench: Bench) -> None:
 
     with bench.run_broker() as (broker, client):
         client.create_topic(TOPIC, PARTITIONS, delivery_mode="scheduled")
-        due_ms = now_ms() + bench.scaled(RELEASE_AFTER_MS)
+        due_ms = topics.choose_due_ms(bench, RELEASE_AFTER_MS)
         produce_to_all(client, TOPIC, PARTITIONS, batch_at(due_ms))
         without_polls_us, before_mb = measure_append_us(), process.resident_megabytes(broker.pid)
         with open_pool(client.address, polls) as pool:

@@ -19,6 +19,11 @@ IDLE_S = 10.0
 SCHEDULER_WAKEUPS = "odradek_delivery_scheduler_wakeups_total"
 
 
+def choose_due_ms(bench: Bench, delay_ms: int) -> int:
+    """Return a time that leaves `delay_ms` for filling a topic, or a few seconds in a smoke test."""
+    return now_ms() + max(bench.scaled(delay_ms), 3_000)
+
+
 def wait_for(at_ms: int) -> None:
     """Sleep until shortly before `at_ms`, which must be in the future."""
     remaining_s = (at_ms - now_ms()) / 1000
