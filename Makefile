@@ -36,6 +36,9 @@ PACKAGES := broker protocol storage config src
 BUILDER ?= docker
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 
+# Cache bytecode: the tests start hundreds of processes.
+unexport PYTHONDONTWRITEBYTECODE
+
 ifdef PURE
 export ODRADEK_PURE := 1
 endif
@@ -61,7 +64,7 @@ help:
 	@echo "make soak-resources    check memory and descriptors for leaks under churn (30 minutes; see ARGS=--help)"
 	@echo "make soak-cluster      check a cluster for anomalies and growth under 500 faults (see ARGS=--help)"
 	@echo "make fuzz [ARGS=...]   fuzz the decoders and a live broker (about 2 minutes; see ARGS=--help)"
-	@echo "make coverage [T=...]  measure the branch coverage of make test and write build/coverage/index.html"
+	@echo "make coverage [T=...]  measure the branch coverage of the Python and browser tests in build/coverage/index.html"
 	@echo "make bench [SUITE=...] run a benchmark suite; ARGS=--help lists the suites and the options"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
 	@echo "make image             build the container image"
@@ -144,8 +147,9 @@ lint: dev
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/lint-imports
 
+# The first run also caches the bytecode of all tests, which each worker of the second would otherwise compile.
 test: setup dev
-	ODRADEK_PURE=1 $(PYTEST) -m pure $$(grep -rl --include="test_*.py" mark.pure tests)
+	ODRADEK_PURE=1 $(PYTEST) -m pure tests
 	$(PYTEST) $(PARALLEL) -m "not (pure or $(EXTENDED))" tests
 
 test-cluster: setup dev jvm
@@ -177,7 +181,7 @@ fuzz: setup dev $(FUZZ_STAMP)
 
 # Includes broker subprocesses. Compiled modules cannot be traced, so this uses pure Python.
 coverage: dev
-	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) -m "not ($(EXTENDED))" --cov --cov-report=term --cov-report=html $(T)
+	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) -m "not (jvm or image or external)" --cov --cov-report=term --cov-report=html $(T)
 
 $(CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
