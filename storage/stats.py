@@ -68,6 +68,11 @@ class StorageStats:
         self.scanned_bytes += progress.scanned_bytes
         self.truncated_bytes += progress.truncated_bytes
 
+    def record_damage(self, loaded: StorageStats) -> None:
+        """Add the damage that was found or repaired while a log was loaded with its own counters, `loaded`."""
+        self.restored_batches += loaded.restored_batches
+        self.damaged_partitions |= loaded.damaged_partitions
+
     def record_segment_deletion(self, reason: str, size_bytes: int) -> None:
         """Count a segment deleted by retention.
 

@@ -17,13 +17,18 @@ from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import iter_snapshot, sliced
+from odradek.broker.runtime.slicing import collect, iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.segment.names import (
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -36,15 +41,16 @@ PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
 
 
-def create_checkpoint_job(
-    logs: LogManager, partitions: PartitionManager, executors: Executors, write: Callable[[LogDir], None]
-) -> PerDirJob:
-    """Return a job that runs `write` for each directory, in a pool where it does not queue behind flushes."""
-    return PerDirJob(
-        logs.dirs,
-        lambda log_dir: executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", partial(write, log_dir)),
-        partitions.handle_storage_failure,
-    )
+def create_checkpoint_job(logs: LogManager, partitions: PartitionManager, executors: Executors, name: str) -> PerDirJob:
+    """Return a job that writes each directory's checkpoint file, in a pool where it does not queue behind flushes."""
+
+    async def write(log_dir: LogDir) -> None:
+        checkpoint = logs.plan_checkpoint(log_dir, name)
+        await collect(checkpoint.read_offsets())
+        if await executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", checkpoint.write):
+            checkpoint.complete()
+
+    return PerDirJob(logs.dirs, write, partitions.handle_storage_failure)
 
 
 class CheckpointScheduler:
@@ -75,9 +81,9 @@ class CheckpointScheduler:
         self._config = config
         self._flusher = flusher
         create_job = partial(create_checkpoint_job, logs, partitions, executors)
-        self.checkpoint_log_start_offsets = create_job(lambda log_dir: logs.checkpoint_log_start_offsets(log_dir))
-        self.checkpoint_high_watermarks = create_job(lambda log_dir: logs.checkpoint_high_watermarks(log_dir))
-        self._checkpoint_recovery_points = create_job(lambda log_dir: logs.checkpoint_recovery_points(log_dir))
+        self.checkpoint_log_start_offsets = create_job(LOG_START_CHECKPOINT)
+        self.checkpoint_high_watermarks = create_job(HIGH_WATERMARK_CHECKPOINT)
+        self._checkpoint_recovery_points = create_job(RECOVERY_POINT_CHECKPOINT)
         self.purge = PerDirJob(logs.dirs, self._purge, partitions.handle_storage_failure)
         self._due_unlinks: defaultdict[LogDir, list[Callable[[], None]]] = defaultdict(list)
         # Changes since the last checkpoint; set by on_future_log_flushed and on_log_moved.
@@ -183,8 +189,9 @@ class CheckpointScheduler:
         due_ms = self._logs.deleted_logs.next_purge_ms()
         now_ms = monotonic_ms(self._clock)
         if due_ms is not None and due_ms <= now_ms:
-            purge = partial(self._logs.purge_deleted_logs, now_ms, log_dir)
-            await self._executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", purge)
+            purge = self._logs.deleted_logs.plan_purge(now_ms, log_dir)
+            result = await self._executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", purge.run)
+            self._logs.deleted_logs.finish_purge(purge, result)
         for owner, unlink in self._logs.take_due_deletions(now_ms):
             self._due_unlinks[owner].append(unlink)
         unlinks = self._due_unlinks[log_dir]

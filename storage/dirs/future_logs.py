@@ -15,6 +15,7 @@ if it finds no current log. If step 3 fails, `restore_retired_log` undoes step 1
 from __future__ import annotations
 
 import os.path
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -39,6 +40,15 @@ class RetiredLog(NamedTuple):
     log_dir: LogDir
 
 
+class FutureLogCreation(NamedTuple):
+    """A plan for creating a future log. Pass its result to `FutureLogManager.finish_creation`."""
+
+    current_log: PartitionLog
+    log_dir: LogDir
+    run: Callable[[], PartitionLog]
+    """Creates the log, or raises StorageFailure. Blocking; may run in any thread."""
+
+
 class FutureLogManager:
     """Creates, drops and promotes future logs."""
 
@@ -52,22 +62,8 @@ class FutureLogManager:
         # Directory of each partition's last dropped future log, whose rename may not be durable yet.
         self._unsynced_drops: dict[TopicPartition, LogDir] = {}
 
-    def create_future_log(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
-        """Create a future log at the current log's start offset. Blocking; may run in any thread.
-
-        Its directory entry becomes durable with the next `LogDir.sync` or its first flush. The caller must drop the
-        result if the partition is deleted or either directory fails concurrently.
-
-        Args:
-            tp: The partition to move.
-            log_dir: The destination directory.
-            config: The partition's log config.
-
-        Raises:
-            LogClosed: The partition has no current log, or it is already in `log_dir`.
-            StorageFailure: No future log was created. The caller must take the directory offline on the event loop
-                thread.
-        """
+    def plan_creation(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLogCreation:
+        """Plan the creation of a future log. See `LogManager.plan_future_log`."""
         current_log = self._registry.logs.get(tp)
         if current_log is None or self._registry.dir_by_partition.get(tp) is log_dir:
             raise LogClosed(str(tp))
@@ -76,35 +72,42 @@ class FutureLogManager:
             raise log_dir.disk.unavailable_error()
         if current_log.path in current_log.disk.postponed_renames:  # a crash would leave two future logs
             raise current_log.disk.unavailable_error()
-        self._sync_previous_drop(tp)
         path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
+        create = partial(
+            self._log_factory.create_future_log, path, tp, config, current_log.topic_id, current_log.log_start_offset
+        )
+        run = partial(self._create, create, path, log_dir, self._unsynced_drops.get(tp))
+        return FutureLogCreation(current_log, log_dir, run)
+
+    def _create(
+        self, create: Callable[[], PartitionLog], path: str, log_dir: LogDir, previous_dir: LogDir | None
+    ) -> PartitionLog:
+        # Fsync the rename of the last dropped future log, so that a power failure cannot leave two future logs.
+        if previous_dir is not None and previous_dir.is_online:
+            previous_dir.sync()
+            if self._renamer.deleted_logs.has_postponed_renames(previous_dir):
+                raise previous_dir.disk.unavailable_error()
         log_dir.ensure_present()
         try:
-            log = self._log_factory.create_future_log(path, config, current_log)
+            return create()
         except StorageFailure:
             with suppress(OSError):  # or startup would resume the rejected move
                 remove_log_files(self._fs, path)
             raise
-        future_log = FutureLog(self._fs, log, log_dir)
-        self._registry.future_logs[tp] = future_log
-        if (
-            not log_dir.is_online and self._registry.future_logs.pop(tp, None) is not None
-        ):  # raced with handle_log_dir_failure
-            log.close_without_flush()
-        if not log_dir.is_online:
-            raise StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)
-        return future_log
 
-    def _sync_previous_drop(self, tp: TopicPartition) -> None:
-        """Fsync the rename of the last dropped future log, so that a power failure cannot leave two future logs."""
-        previous_dir = self._unsynced_drops.get(tp)
-        if previous_dir is None:
-            return
-        if previous_dir.is_online:
-            previous_dir.sync()
-            if self._renamer.deleted_logs.has_postponed_renames(previous_dir):
-                raise previous_dir.disk.unavailable_error()
-        self._unsynced_drops.pop(tp, None)
+    def finish_creation(self, creation: FutureLogCreation, log: PartitionLog) -> FutureLog:
+        """Register a new future log. See `LogManager.finish_future_log`."""
+        log_dir = creation.log_dir
+        if not log_dir.is_online:
+            log.close_without_flush()
+            raise StorageFailure(f"log directory {log_dir.path} went offline", log_dir.path)
+        if self._registry.logs.get(log.tp) is not creation.current_log or log.tp in self._registry.future_logs:
+            self._unsynced_drops[log.tp] = log_dir
+            self._renamer.delete(log, log_dir, 0)
+            raise LogClosed(str(log.tp))
+        self._unsynced_drops.pop(log.tp, None)
+        future_log = self._registry.future_logs[log.tp] = FutureLog(self._fs, log, log_dir)
+        return future_log
 
     def drop_future_log(self, tp: TopicPartition, *, delay_ms: int) -> None:
         """Unregister a future log, rename it to `-delete` and unlink it after `delay_ms`.
@@ -149,7 +152,7 @@ class FutureLogManager:
         assert not future_log.is_step_running and (retired is not None or tp not in self._registry.logs), future_log
         self._renamer.rename(future_log.log, future_log.log_dir, partition_dir_name(tp))
         future_log.is_detached = True
-        self._log_factory.attach_shared_resources(future_log.log)
+        future_log.log.on_promoted()
         self._registry.add(tp, future_log.log, future_log.log_dir)
         del self._registry.future_logs[tp]  # last, or a concurrent checkpoint could miss the log
         self._unsynced_drops.pop(tp, None)

@@ -334,8 +334,8 @@ def to_storage_failure(operation: str, error: StorageFailure | OSError, path: st
 class LogFactory:
     """Opens logs and supplies the resources that all logs of a broker share.
 
-    Those resources (statistics, deletion queue, page cache budget and open segment cache) are not thread-safe. A future
-    log is written by executor threads, so it does not share them until it becomes the current log.
+    Those resources (statistics, deletion queue, page cache budget and open segment cache) are not thread-safe. Logs are
+    opened, and future logs are written, by executor threads. A log therefore shares them only once it is a current log.
     """
 
     __slots__ = (
@@ -365,7 +365,7 @@ class LogFactory:
         self._rng = rng
         self.producer_id_expiration_ms = producer_id_expiration_ms  # dynamically reconfigurable
         self.stats = stats
-        self.page_cache = page_cache  # This field and the following ones may be used only on the event loop thread.
+        self.page_cache = page_cache
         self.open_files = open_files
         self.file_deletion_queue = FileDeletionQueue()
 
@@ -393,9 +393,7 @@ class LogFactory:
             # The checkpoint of a future log is still in the directory of its source.
             cleaner_offset=loader.cleaner_offsets.get(log_to_load.tp, 0 if log_to_load.is_future else None),
         )
-        log = self._open(
-            log_to_load.path, log_to_load.tp, config, parameters, progress=progress, is_future=log_to_load.is_future
-        )
+        log = self._open(log_to_load.path, log_to_load.tp, config, parameters, progress=progress)
         if log_to_load.is_future:
             # The data above the recovery point may have gaps, so the resumed move must copy it again. This is needed
             # even after a clean shutdown, because the gaps may date from an earlier crash.
@@ -424,13 +422,15 @@ class LogFactory:
             raise to_storage_failure("create", error, path) from error
         return self._open(path, tp, config, LoadParameters(had_clean_shutdown=True), topic_id=topic_id)
 
-    def create_future_log(self, path: str, config: LogConfig, current: PartitionLog) -> PartitionLog:
-        """Create a future log at the start offset of `current`. Raises StorageFailure on I/O errors."""
-        parameters = LoadParameters(log_start_offset=current.log_start_offset, had_clean_shutdown=True)
-        return self._open(path, current.tp, config, parameters, topic_id=current.topic_id, is_future=True)
+    def create_future_log(
+        self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, log_start_offset: int
+    ) -> PartitionLog:
+        """Create an empty future log. Raises StorageFailure on I/O errors."""
+        parameters = LoadParameters(log_start_offset=log_start_offset, had_clean_shutdown=True)
+        return self._open(path, tp, config, parameters, topic_id=topic_id)
 
     def attach_shared_resources(self, log: PartitionLog) -> None:
-        """Switch a promoted future log to the broker-wide resources."""
+        """Switch a log to the broker-wide resources, when it is registered as a current log."""
         log.attach_shared_resources(
             stats=self.stats,
             deletions=self.file_deletion_queue,
@@ -447,7 +447,6 @@ class LogFactory:
         *,
         topic_id: bytes | None = None,
         progress: LoadProgress | None = None,
-        is_future: bool = False,
     ) -> PartitionLog:
         return PartitionLog.open(
             self._fs,
@@ -464,8 +463,4 @@ class LogFactory:
             clean=parameters.had_clean_shutdown,
             producer_id_expiration_ms=self.producer_id_expiration_ms,
             progress=progress,
-            stats=None if is_future else self.stats,
-            deletions=None if is_future else self.file_deletion_queue,
-            page_cache=None if is_future else self.page_cache,
-            open_files=None if is_future else self.open_files,
         )

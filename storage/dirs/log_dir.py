@@ -337,10 +337,25 @@ class LogDir:
         self.unreadable_checkpoints.add(name)
         return {}
 
-    def write_checkpoint(self, name: str, offsets: Mapping[TopicPartition, int]) -> bool:
+    def get_offline_offsets(self, name: str) -> dict[TopicPartition, int]:
+        """Return the entries that the offline logs keep in a checkpoint file. Thread-safe."""
+        return {tp: log.checkpoints[name] for tp, log in list(self.offline_logs.items()) if name in log.checkpoints}
+
+    def write_checkpoint(
+        self,
+        name: str,
+        offsets: Mapping[TopicPartition, int],
+        is_removed: Callable[[TopicPartition], bool] = lambda tp: False,
+    ) -> bool:
         """Atomically replace a checkpoint file if its offsets changed. Blocking; may run in any thread.
 
         Does nothing until all logs are loaded, because the file would be incomplete.
+
+        Args:
+            name: The file name.
+            offsets: The entries, to which those of the offline logs are added.
+            is_removed: Selects the entries to omit. It is called last, under the lock, so that a delayed write cannot
+                restore an entry that `retain_checkpoint_entries` has removed.
 
         Returns:
             Whether the file has these offsets.
@@ -348,13 +363,13 @@ class LogDir:
         Raises:
             StorageFailure: The write failed. The caller must take the directory offline on the event loop thread.
         """
-        offline_logs = list(self.offline_logs.items())
-        snapshot = {tp: log.checkpoints[name] for tp, log in offline_logs if name in log.checkpoints} | dict(offsets)
+        snapshot = self.get_offline_offsets(name) | dict(offsets)
         if self._last_checkpoints.get(name) == snapshot or not self.is_online or self._unloaded_log_kinds:
             return self._last_checkpoints.get(name) == snapshot
         path = os.path.join(self.path, name)
         self.ensure_present()  # If the disk was unmounted, the checkpoint must not be written to the empty mount point.
         with self._checkpoint_lock:
+            snapshot = {tp: offset for tp, offset in snapshot.items() if not is_removed(tp)}
             self._stored_checkpoints[name] = self._stored_checkpoints.get(name, {}) | snapshot
             self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
             self._last_checkpoints[name] = self._stored_checkpoints[name] = snapshot

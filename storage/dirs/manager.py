@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -25,7 +25,7 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.checkpoints.metadata_files import holds_log
 from odradek.storage.dirs.creation import CreationResult, LogCreation, NewLog, PostponedRecovery
 from odradek.storage.dirs.errors import InconsistentDirs, NoUsableDir
-from odradek.storage.dirs.future_logs import FutureLogManager, RetiredLog
+from odradek.storage.dirs.future_logs import FutureLogCreation, FutureLogManager, RetiredLog
 from odradek.storage.dirs.loader import (
     CHECKPOINT_FILES,
     LogDirCloser,
@@ -35,6 +35,7 @@ from odradek.storage.dirs.loader import (
     is_loadable_partition_dir,
 )
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir, OfflineLog
+from odradek.storage.dirs.offset_checkpoint import OffsetCheckpoint
 from odradek.storage.dirs.placement import LogDirSelector
 from odradek.storage.dirs.reconciliation import (
     DirectoryIdLookup,
@@ -44,7 +45,7 @@ from odradek.storage.dirs.reconciliation import (
     resolve_duplicate_logs,
     resolve_meta_properties,
 )
-from odradek.storage.dirs.registry import FutureLog, LogRegistry, OffsetCheckpoints
+from odradek.storage.dirs.registry import FutureLog, LogRegistry
 from odradek.storage.dirs.renames import LogRenamer
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.fs import FileSystem
@@ -59,7 +60,12 @@ from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS
-from odradek.storage.segment.names import HIGH_WATERMARK_CHECKPOINT, RECOVERY_POINT_CHECKPOINT, partition_dir_name
+from odradek.storage.segment.names import (
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+    partition_dir_name,
+)
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.stats import LoadProgress, StorageStats
 from odradek.storage.types import TopicPartition
@@ -89,7 +95,6 @@ class LogManager:
         "_fs",
         "_future_log_manager",
         "_log_factory",
-        "_offset_checkpoints",
         "_reconciler",
         "_registry",
         "_renamer",
@@ -135,7 +140,7 @@ class LogManager:
         )
         # Deleted segment files of all logs that are waiting to be unlinked. Use only on the event loop thread.
         self.file_deletion_queue = self._log_factory.file_deletion_queue
-        self._registry = LogRegistry(self.dirs)
+        self._registry = LogRegistry(self.dirs, self._log_factory.attach_shared_resources)
         self.logs: Mapping[TopicPartition, PartitionLog] = self._registry.logs  # current logs
         self.future_logs: Mapping[TopicPartition, FutureLog] = self._registry.future_logs
         self._renamer = LogRenamer(fs, clock, rng, self._registry)
@@ -143,7 +148,6 @@ class LogManager:
         self._future_log_manager = FutureLogManager(fs, self._registry, self._log_factory, self._renamer)
         self._dir_selector = LogDirSelector(self._registry)
         self._reconciler = LogReconciler(self._registry, self._renamer, self._future_log_manager)
-        self._offset_checkpoints = OffsetCheckpoints(self._registry)
         self.loaders: list[LogDirLoader] = []  # set by begin_loading
 
     def set_producer_id_expiration_ms(self, expiration_ms: int) -> None:
@@ -296,7 +300,7 @@ class LogManager:
             copies = {path for paths in loader.missing_logs.copies.values() for path in paths}
             self._resume_deletions(loader.log_dir, [path for path in loader.paths_to_delete if path not in copies])
         if any(loader.has_stale_recovery_points for loader in self.loaders):
-            self._registry.write_to_online_dirs(self.checkpoint_recovery_points)
+            self._registry.write_to_online_dirs(partial(self.write_checkpoints, RECOVERY_POINT_CHECKPOINT))
 
     def _register_loaded_logs(self, loader: LogDirLoader) -> None:
         for log_to_load in loader.logs_to_load:
@@ -406,6 +410,7 @@ class LogManager:
             )
 
     def _register_current_log(self, tp: TopicPartition, log: PartitionLog, loader: LogDirLoader) -> None:
+        self.stats.record_damage(log.stats)
         if tp in self.logs:
             self._registry.conflicting_logs.append((tp, loader.log_dir, log))
             return
@@ -582,7 +587,7 @@ class LogManager:
     def delete(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
         """Close a partition's current and future logs, rename them to `-delete` and schedule their deletion.
 
-        The rename becomes durable with the next call to `deleted_logs.purge`. If power fails before then, startup finds
+        The rename becomes durable with the next purge of `deleted_logs`. If power fails before then, startup finds
         the log under its old name and marks it as stray. In-flight reads keep their files open and can complete.
 
         Args:
@@ -602,22 +607,6 @@ class LogManager:
         finally:
             self.drop_future_log(tp, delay_ms=delay_ms)
 
-    def purge_deleted_logs(self, now_ms: int, log_dir: LogDir) -> None:
-        """Remove the checkpoint entries of deleted logs, then call `deleted_logs.purge`. Blocks and raises like it.
-
-        After a crash, an entry without its `-delete` directory would mark the log of a recreated topic as lost.
-
-        Args:
-            now_ms: Monotonic time.
-            log_dir: The directory to purge.
-        """
-        try:
-            log_dir.retain_checkpoint_entries(partial(self._registry.has_log_in, log_dir))
-        except StorageFailure as failure:
-            if not failure.is_transient:  # a full disk needs the purge
-                raise
-        self.deleted_logs.purge(now_ms, log_dir)
-
     def mark_stray(self, tp: TopicPartition) -> None:
         """Close a log that is not in the metadata and rename it to `-stray`, keeping its files.
 
@@ -630,23 +619,34 @@ class LogManager:
 
     # --- log directory moves: see storage.dirs.future_logs ---
 
-    def create_future_log(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
-        """Create a future log for a partition. Blocking; may run in any thread.
+    def plan_future_log(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLogCreation:
+        """Plan an empty future log at the current log's start offset.
+
+        Its directory entry becomes durable with the next `LogDir.sync` or its first flush.
 
         Args:
-            tp: The partition to move.
+            tp: The partition to move, which must not have a future log.
             log_dir: The destination directory.
             config: The log config.
 
         Returns:
-            The empty future log, which starts at the current log's start offset.
+            A plan to run in any thread. Pass its result to `finish_future_log`.
 
         Raises:
             LogClosed: The partition has no current log, or it is already in `log_dir`.
-            StorageFailure: An I/O error occurred.
+            StorageFailure: A disk is stalled or full.
         """
-        future_log = self._future_log_manager.create_future_log(tp, log_dir, config)
-        self._dir_selector.preferred_dirs.pop(tp, None)
+        return self._future_log_manager.plan_creation(tp, log_dir, config)
+
+    def finish_future_log(self, creation: FutureLogCreation, log: PartitionLog) -> FutureLog:
+        """Register the future log that a plan has created, and clear the partition's preferred directory.
+
+        Raises:
+            LogClosed: The current log has been deleted or has gone offline in the meantime.
+            StorageFailure: The destination has failed in the meantime.
+        """
+        future_log = self._future_log_manager.finish_creation(creation, log)
+        self._dir_selector.preferred_dirs.pop(log.tp, None)
         return future_log
 
     def drop_future_log(self, tp: TopicPartition, *, delay_ms: int = 0) -> None:
@@ -719,39 +719,35 @@ class LogManager:
                 paths_by_dir.setdefault(log_dir.path, (log_dir, []))[1].append(path)
         return [(log_dir, partial(unlink_files, self._fs, paths)) for log_dir, paths in paths_by_dir.values()]
 
-    # --- checkpoints: see OffsetCheckpoints for threading and errors ---
+    # --- checkpoints ---
 
-    def checkpoint_recovery_points(self, only: LogDir | None = None) -> None:
-        """Checkpoint the recovery points. All data below them is already flushed.
+    def plan_checkpoint(self, log_dir: LogDir, name: str) -> OffsetCheckpoint:
+        """Return a write of the offset checkpoint file `name` that can run in another thread."""
+        return OffsetCheckpoint(self._registry, log_dir, name)
 
-        Args:
-            only: The directory to write, or None for all.
-        """
-        self._offset_checkpoints.write_recovery_points(only)
-
-    def checkpoint_high_watermarks(self, only: LogDir | None = None) -> None:
-        """Checkpoint the high watermarks.
+    def write_checkpoints(self, *names: str, only: LogDir | None = None) -> None:
+        """Write offset checkpoint files in the calling thread.
 
         Args:
-            only: The directory to write, or None for all.
+            *names: The file names.
+            only: The directory to write, or None for all that are online.
+
+        Raises:
+            StorageFailure: The first failure, after the other directories have been written. The caller must take its
+                directory offline.
         """
-        self._offset_checkpoints.write_high_watermarks(only)
-
-    def checkpoint_log_start_offsets(self, only: LogDir | None = None) -> None:
-        """Checkpoint the log start offsets that cannot be derived from segment file names.
-
-        Args:
-            only: The directory to write, or None for all.
-        """
-        self._offset_checkpoints.write_log_start_offsets(only)
-
-    def checkpoint_cleaner_offsets(self, only: LogDir | None = None) -> None:
-        """Checkpoint the cleaner offsets, dropping the entries of deleted logs.
-
-        Args:
-            only: The directory to write, or None for all.
-        """
-        self._offset_checkpoints.write_cleaner_offsets(only)
+        failures = []
+        for log_dir in list(self.online_dirs()) if only is None else [only]:
+            try:
+                for name in names:
+                    checkpoint = self.plan_checkpoint(log_dir, name)
+                    list(checkpoint.read_offsets())
+                    if checkpoint.write():
+                        checkpoint.complete()
+            except StorageFailure as failure:
+                failures.append(failure)
+        if failures:
+            raise failures[0]
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
         """Return a log's first dirty offset, or None if it was never cleaned.
@@ -762,7 +758,7 @@ class LogManager:
         return self._registry.cleaner_offsets.get(tp)
 
     def set_cleaner_checkpoint(self, tp: TopicPartition, offset: int) -> None:
-        """Set a log's first dirty offset in memory; `checkpoint_cleaner_offsets` persists it.
+        """Set a log's first dirty offset in memory; the next cleaner checkpoint persists it.
 
         Args:
             tp: The log's partition. Nothing happens if it has no current log.
@@ -805,10 +801,12 @@ class LogManager:
                 log.close_without_flush()
             self.release_locks()
             return
-        closers = self.begin_closing()
-        for closer in closers:
+        for closer in self.begin_closing():
             closer.run_worker()
-        self.finish_closing(closers, broker_epoch=broker_epoch)
+            try:
+                self.finish_closing(closer, broker_epoch=broker_epoch)
+            except StorageFailure as failure:
+                self.handle_log_dir_failure(closer.log_dir, failure)
 
     def begin_closing(self) -> list[LogDirCloser]:
         """Return one closer per online directory. Run them in any threads, then call `finish_closing`."""
@@ -819,25 +817,24 @@ class LogManager:
                 log_dir.release()
         return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
 
-    def finish_closing(self, closers: Iterable[LogDirCloser], *, broker_epoch: int = -1) -> None:
-        """Write the checkpoints, then the clean shutdown files, and release the locks. Blocks on disk I/O.
+    def finish_closing(self, closer: LogDirCloser, *, broker_epoch: int = -1) -> None:
+        """Write a directory's checkpoints, then its clean shutdown file, and release its lock.
+
+        Blocking; may run in any thread while the registry does not change.
 
         Args:
-            closers: The finished closers. A directory whose closer failed gets no clean shutdown file.
+            closer: The finished closer of the directory. If it has failed, no clean shutdown file is written.
             broker_epoch: Epoch for the clean shutdown file, or -1 if unknown.
+
+        Raises:
+            StorageFailure: The caller must take the directory offline, which also releases its lock.
         """
-        for closer in closers:
-            log_dir = closer.log_dir
-            try:
-                if closer.failure is not None:
-                    raise closer.failure
-                self.checkpoint_recovery_points(log_dir)
-                self.checkpoint_log_start_offsets(log_dir)
-                self.checkpoint_high_watermarks(log_dir)
-                log_dir.mark_clean_shutdown(broker_epoch)
-            except StorageFailure as failure:
-                self.handle_log_dir_failure(log_dir, failure)
-            log_dir.release()
+        if closer.failure is not None:
+            raise closer.failure
+        log_dir = closer.log_dir
+        self.write_checkpoints(RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, only=log_dir)
+        log_dir.mark_clean_shutdown(broker_epoch)
+        log_dir.release()
 
     def release_locks(self) -> None:
         """Unlock all log directories. No log may be open."""

@@ -1,7 +1,7 @@
 """The registry of logs and their directories, shared by the components of LogManager.
 
 A partition has at most one current log, which serves clients, and one future log in another directory. The logs of a
-failed directory are removed from the registry. OffsetCheckpoints persists the offsets of all registered logs.
+failed directory are removed from the registry.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import FileSystem
@@ -18,11 +17,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
-    CLEANER_CHECKPOINT,
-    HIGH_WATERMARK_CHECKPOINT,
-    LOG_START_CHECKPOINT,
     MAX_OFFSET,
-    RECOVERY_POINT_CHECKPOINT,
 )
 from odradek.storage.types import TopicPartition
 
@@ -111,10 +106,11 @@ class FutureLog:
 class LogRegistry:
     """Maps partitions to their logs and log directories.
 
-    There is no lock. Executor threads modify the registry only when they create a log, using atomic dict operations.
+    Only the event loop thread changes or iterates over the registry. Other threads may look up one partition.
     """
 
     __slots__ = (
+        "_attach_shared_resources",
         "cleaner_offsets",
         "conflicting_future_logs",
         "conflicting_logs",
@@ -124,8 +120,9 @@ class LogRegistry:
         "logs",
     )
 
-    def __init__(self, dirs: Sequence[LogDir]) -> None:
+    def __init__(self, dirs: Sequence[LogDir], attach_shared_resources: Callable[[PartitionLog], None]) -> None:
         self.dirs = dirs
+        self._attach_shared_resources = attach_shared_resources
         self.logs: dict[TopicPartition, PartitionLog] = {}  # current logs
         self.dir_by_partition: dict[TopicPartition, LogDir] = {}  # current logs only
         self.future_logs: dict[TopicPartition, FutureLog] = {}
@@ -148,6 +145,7 @@ class LogRegistry:
 
     def add(self, tp: TopicPartition, log: PartitionLog, log_dir: LogDir) -> None:
         """Register a current log."""
+        self._attach_shared_resources(log)
         log.durability.record_first_flush_in(log_dir.first_flushes)
         self.logs[tp] = log
         self.dir_by_partition[tp] = log_dir
@@ -165,26 +163,30 @@ class LogRegistry:
         future_log = self.future_logs.get(tp)  # first, because a promoted log is added before it is removed here
         return (future_log is not None and future_log.log_dir is log_dir) or self.dir_by_partition.get(tp) is log_dir
 
+    def contains(self, log: PartitionLog) -> bool:
+        """Return whether a log is registered as a future or current log. Thread-safe."""
+        future_log = self.future_logs.get(log.tp)  # first, as in `has_log_in`
+        return (future_log is not None and future_log.log is log) or self.logs.get(log.tp) is log
+
     def current_logs_in(self, log_dir: LogDir) -> list[tuple[TopicPartition, PartitionLog]]:
-        """Return the current logs in a directory. Thread-safe."""
-        partitions = [tp for tp, owner in list(self.dir_by_partition.items()) if owner is log_dir]
-        return [(tp, log) for tp in partitions if (log := self.logs.get(tp)) is not None]
+        """Return the current logs in a directory."""
+        return [(tp, self.logs[tp]) for tp, owner in self.dir_by_partition.items() if owner is log_dir]
 
     def future_logs_in(self, log_dir: LogDir) -> list[FutureLog]:
-        """Return the future logs in a directory. Thread-safe."""
-        return [future_log for future_log in list(self.future_logs.values()) if future_log.log_dir is log_dir]
+        """Return the future logs in a directory."""
+        return [future_log for future_log in self.future_logs.values() if future_log.log_dir is log_dir]
 
     def all_logs_in(self, log_dir: LogDir) -> list[PartitionLog]:
-        """Return the future logs in a directory, followed by its current logs. Thread-safe."""
+        """Return the future logs in a directory, followed by its current logs."""
         return [
             *(future_log.log for future_log in self.future_logs_in(log_dir)),
             *(log for _, log in self.current_logs_in(log_dir)),
         ]
 
     def log_counts(self) -> Counter[str]:
-        """Return the number of current and future logs per directory path. Thread-safe."""
-        counts = Counter(log_dir.path for log_dir in list(self.dir_by_partition.values()))
-        counts.update(future_log.log_dir.path for future_log in list(self.future_logs.values()))
+        """Return the number of current and future logs per directory path."""
+        counts = Counter(log_dir.path for log_dir in self.dir_by_partition.values())
+        counts.update(future_log.log_dir.path for future_log in self.future_logs.values())
         return counts
 
     def log_sizes(self) -> Iterator[tuple[str, int]]:
@@ -224,53 +226,3 @@ class LogRegistry:
                 log_dir = self.dir_for_path(failure.path)
                 assert log_dir is not None, failure
                 self.handle_log_dir_failure(log_dir, failure)
-
-
-class OffsetCheckpoints:
-    """Writes the offset checkpoint files of one or all online directories, for current and future logs.
-
-    A removed log's entry disappears with the next write. If a directory holds both logs of a partition, the current log
-    takes precedence.
-
-    All methods block on disk I/O and may run in any thread. If the write fails in one directory, the other directories
-    are still written, and StorageFailure is then raised. The caller must take the failed directory offline on the event
-    loop thread.
-    """
-
-    __slots__ = ("_registry",)
-
-    def __init__(self, registry: LogRegistry) -> None:
-        self._registry = registry
-
-    def write_recovery_points(self, only: LogDir | None) -> None:
-        """Write the recovery points."""
-        self._write(RECOVERY_POINT_CHECKPOINT, only, lambda log: log.recovery_point_to_checkpoint)
-
-    def write_high_watermarks(self, only: LogDir | None) -> None:
-        """Write the high watermarks."""
-        self._write(HIGH_WATERMARK_CHECKPOINT, only, lambda log: log.high_watermark)
-
-    def write_log_start_offsets(self, only: LogDir | None) -> None:
-        """Write the log start offsets that cannot be derived from segment file names."""
-        self._write(LOG_START_CHECKPOINT, only, lambda log: log.log_start_to_checkpoint)
-
-    def write_cleaner_offsets(self, only: LogDir | None) -> None:
-        """Write the cleaner checkpoints. Future logs are never cleaned and have none."""
-        logs, offsets = self._registry.logs, self._registry.cleaner_offsets
-        self._write(CLEANER_CHECKPOINT, only, lambda log: offsets.get(log.tp) if logs.get(log.tp) is log else None)
-
-    def _write(self, name: str, only: LogDir | None, get_offset: Callable[[PartitionLog], int | None]) -> None:
-        first_failure: StorageFailure | None = None
-        for log_dir in list(self._registry.online_dirs()) if only is None else [only]:
-            logs = self._registry.all_logs_in(log_dir)
-            offsets = {log.tp: offset for log in logs if (offset := get_offset(log)) is not None}
-            try:
-                if log_dir.write_checkpoint(name, offsets) and name == LOG_START_CHECKPOINT:
-                    for log in logs:
-                        log.on_log_start_checkpointed(offsets.get(log.tp, 0))
-                if name in (RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT):
-                    log_dir.retain_first_flushes(partial(self._registry.has_log_in, log_dir))
-            except StorageFailure as failure:
-                first_failure = first_failure or failure
-        if first_failure is not None:
-            raise first_failure

@@ -1,15 +1,16 @@
 """Renames partition directories and, after a delay, removes those of deleted logs.
 
 A rename adds the `-delete` or `-stray` suffix, or turns a future log into the current log. It is durable once the log
-directory is fsynced. For deleted and stray logs, the next LogDeletionQueue.purge performs that fsync.
+directory is fsynced. For deleted and stray logs, the next LogPurge performs that fsync.
 """
 
 from __future__ import annotations
 
 import logging
 import os.path
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from odradek.storage.dirs.loader import to_storage_failure
 from odradek.storage.dirs.log_dir import LogDir
@@ -25,16 +26,79 @@ from odradek.storage.types import TopicPartition
 logger = logging.getLogger(__name__)
 
 
+class PurgeResult(NamedTuple):
+    """What a `LogPurge` has done."""
+
+    is_synced: bool
+    remaining_paths: Sequence[str]
+    """The logs that were not removed."""
+    failure: StorageFailure | None
+    """The first error. The caller must take the directory offline unless it is transient."""
+
+
+class LogPurge(NamedTuple):
+    """A plan for removing the deleted logs of one directory. Pass its result to `LogDeletionQueue.finish_purge`."""
+
+    fs: FileSystem
+    log_dir: LogDir
+    has_log: Callable[[TopicPartition], bool]
+    paths: Sequence[str]
+    needs_sync: bool
+    postponed_renames: list[tuple[LogDir, str, str]]
+    """Shared with the queue, because the thread of an isolated disk adds entries."""
+
+    def run(self) -> PurgeResult:
+        """Remove the logs. Blocking; may run in any thread, but not concurrently for the same directory."""
+        paths = list(self.paths)
+        try:
+            # 1. After a crash, an entry without its `-delete` directory would mark a recreated topic's log as lost.
+            self._remove_checkpoint_entries()
+            self._retry_renames(paths)
+            # 2. Without a durable rename, a crash could restore a partially removed log.
+            if self.needs_sync and self.log_dir.is_online:
+                self.log_dir.sync()
+        except StorageFailure as failure:
+            return PurgeResult(False, paths, failure)
+        failures: dict[str, StorageFailure] = {}
+        for path in paths:
+            try:
+                if self.log_dir.is_online and self.fs.exists(path):
+                    remove_log_files(self.fs, path)
+            except OSError as error:
+                failures[path] = to_storage_failure("remove", error, path)
+        return PurgeResult(True, list(failures), next(iter(failures.values()), None))
+
+    def _remove_checkpoint_entries(self) -> None:
+        try:
+            self.log_dir.retain_checkpoint_entries(self.has_log)
+        except StorageFailure as failure:
+            if not failure.is_transient:  # a full disk needs the purge
+                raise
+
+    def _retry_renames(self, renamed_paths: list[str]) -> None:
+        for log_dir, path, target in [entry for entry in list(self.postponed_renames) if entry[0] is self.log_dir]:
+            try:
+                self.fs.rename(path, target)
+            except DiskFull:
+                continue
+            except OSError as error:
+                raise to_storage_failure("rename", error, path) from error
+            log_dir.sync()
+            renamed_paths.append(target)
+            self.postponed_renames.remove((log_dir, path, target))
+
+
 class LogDeletionQueue:
     """Logs that were renamed to `-delete` and are waiting for their deletion delay to expire.
 
     The rename is made durable before any file is unlinked. Deleted segments of live logs have a separate queue.
     """
 
-    __slots__ = ("_fs", "_pending", "_postponed_renames", "_unsynced_dirs")
+    __slots__ = ("_fs", "_pending", "_postponed_renames", "_registry", "_unsynced_dirs")
 
-    def __init__(self, fs: FileSystem) -> None:
+    def __init__(self, fs: FileSystem, registry: LogRegistry) -> None:
         self._fs = fs
+        self._registry = registry
         self._pending: list[tuple[int, LogDir, str]] = []  # (monotonic due time, log directory, path)
         self._unsynced_dirs: set[LogDir] = set()  # directories with renames since their last fsync
         self._postponed_renames: list[tuple[LogDir, str, str]] = []  # (log directory, path, target)
@@ -46,18 +110,6 @@ class LogDeletionQueue:
     def has_postponed_renames(self, log_dir: LogDir) -> bool:
         """Return whether a deleted log in `log_dir` still has its old name."""
         return any(entry[0] is log_dir for entry in list(self._postponed_renames))
-
-    def _retry_renames(self, now_ms: int, only: LogDir | None) -> None:
-        for log_dir, path, target in [entry for entry in list(self._postponed_renames) if only in (None, entry[0])]:
-            try:
-                self._fs.rename(path, target)
-            except DiskFull:
-                continue
-            except OSError as error:
-                raise to_storage_failure("rename", error, path) from error
-            log_dir.sync()
-            self.schedule(now_ms, log_dir, target)
-            self._postponed_renames.remove((log_dir, path, target))
 
     def schedule_directory_fsync(self, log_dir: LogDir) -> None:
         """Record a rename in `log_dir`, so that the next purge fsyncs the directory.
@@ -77,44 +129,26 @@ class LogDeletionQueue:
             return 0
         return min((due_ms for due_ms, _, _ in self._pending), default=None)
 
-    def purge(self, now_ms: int, only: LogDir | None = None) -> int:
-        """Fsync pending renames, then unlink the logs that are due.
+    def plan_purge(self, now_ms: int, log_dir: LogDir) -> LogPurge:
+        """Take a directory's pending fsync, and its logs that are due at monotonic time `now_ms`, from the queue."""
+        paths = [path for due_ms, owner, path in self._pending if owner is log_dir and due_ms <= now_ms]
+        self._pending = [entry for entry in self._pending if entry[1] is not log_dir or entry[0] > now_ms]
+        needs_sync = log_dir in self._unsynced_dirs
+        self._unsynced_dirs.discard(log_dir)
+        has_log = partial(self._registry.has_log_in, log_dir)
+        return LogPurge(self._fs, log_dir, has_log, paths, needs_sync, self._postponed_renames)
 
-        Blocks on disk I/O. May run in any thread, but not concurrently for the same directory.
-
-        Args:
-            now_ms: Monotonic time.
-            only: The directory to purge, or None for all.
-
-        Returns:
-            The number of logs that were due.
+    def finish_purge(self, purge: LogPurge, result: PurgeResult) -> None:
+        """Queue the work that a purge has not completed again.
 
         Raises:
-            StorageFailure: An fsync or unlink failed. Unlink errors are raised after trying the other logs.
+            StorageFailure: The first error of the purge.
         """
-        self._retry_renames(now_ms, only)
-        due_deletions = [entry for entry in list(self._pending) if entry[0] <= now_ms and only in (None, entry[1])]
-        self._sync_renamed(only)  # must come first, or a crash could restore a partially deleted log
-        first_failure: StorageFailure | None = None
-        for deletion in due_deletions:
-            _, log_dir, path = deletion
-            try:
-                if log_dir.is_online and self._fs.exists(path):
-                    remove_log_files(self._fs, path)
-            except OSError as error:  # retried by the next purge, unless the directory is offline by then
-                first_failure = first_failure or to_storage_failure("remove", error, path)
-            else:
-                self._pending.remove(deletion)
-        if first_failure is not None:
-            raise first_failure
-        return len(due_deletions)
-
-    def _sync_renamed(self, only: LogDir | None) -> None:
-        """Make the renames recorded by `schedule_directory_fsync` durable, with one fsync per log directory."""
-        for log_dir in self._unsynced_dirs.copy() if only is None else self._unsynced_dirs & {only}:
-            self._unsynced_dirs.discard(log_dir)
-            if log_dir.is_online:
-                log_dir.sync()
+        if purge.needs_sync and not result.is_synced:
+            self._unsynced_dirs.add(purge.log_dir)
+        self._pending += [(0, purge.log_dir, path) for path in result.remaining_paths]
+        if result.failure is not None:
+            raise result.failure
 
     def __len__(self) -> int:
         """Return the number of logs awaiting deletion."""
@@ -131,7 +165,7 @@ class LogRenamer:
         self._clock = clock
         self._rng = rng
         self._registry = registry
-        self.deleted_logs = LogDeletionQueue(fs)
+        self.deleted_logs = LogDeletionQueue(fs, registry)
 
     def unique_dir_name(self, tp: TopicPartition, suffix: str) -> str:
         """Return a unique partition directory name with the given suffix."""

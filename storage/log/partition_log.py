@@ -189,6 +189,11 @@ class PartitionLog:
         return self._state
 
     @property
+    def stats(self) -> StorageStats:
+        """The counters that this log updates: its own until `attach_shared_resources`."""
+        return self._state.stats
+
+    @property
     def compaction(self) -> LogCompaction:
         """The compaction operations."""
         return LogCompaction(self._state)
@@ -732,7 +737,7 @@ class PartitionLog:
         page_cache: PageCacheBudget,
         open_files: OpenSegmentCache,
     ) -> None:
-        """Switch a future log to the broker's counters and caches, when it replaces the current log.
+        """Switch to the broker's counters and caches, when the log becomes a partition's current log.
 
         Args:
             stats: The broker's storage counters.
@@ -746,11 +751,14 @@ class PartitionLog:
         deletions.schedule(monotonic_ms(state.clock), paths)
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
         state.producers.limit = stats.producer_ids
-        state.recopy_from_offset = None
-        state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
         for segment in state.segments:
             segment.release_files()  # reopened and tracked on next use
         state.track_open_files(open_files)
+
+    def on_promoted(self) -> None:
+        """Record that this future log has become the current log."""
+        self._state.recopy_from_offset = None
+        self._state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
 
     def mark_for_recopy_from(self, offset: int) -> None:
         """Record that a future log may have gaps from `offset` on, so that `LogCopier` copies that part again.

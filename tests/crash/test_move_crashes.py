@@ -11,6 +11,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -22,10 +23,16 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+)
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sim.logs import append, batch, batch_headers
+from tests.support.sim.logs import append, batch, batch_headers, purge_deleted_logs
 from tests.support.sim.moves import begin_move, catch_up
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sampled
@@ -120,15 +127,15 @@ class Broker:
 
     def checkpoint(self) -> None:
         for write in (
-            self.manager.checkpoint_recovery_points,
-            self.manager.checkpoint_log_start_offsets,
-            self.manager.checkpoint_high_watermarks,
-            self.manager.checkpoint_cleaner_offsets,
+            partial(self.manager.write_checkpoints, RECOVERY_POINT_CHECKPOINT),
+            partial(self.manager.write_checkpoints, LOG_START_CHECKPOINT),
+            partial(self.manager.write_checkpoints, HIGH_WATERMARK_CHECKPOINT),
+            partial(self.manager.write_checkpoints, CLEANER_CHECKPOINT),
         ):
             write()
 
     def purge(self) -> None:
-        self.manager.deleted_logs.purge(1 << 60)
+        purge_deleted_logs(self.manager, 1 << 60)
 
 
 def move_and_move_back(broker: Broker) -> None:

@@ -43,6 +43,9 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import CheckPending, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+)
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -100,9 +103,7 @@ class LogCleaner:
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
-        self.write_checkpoints = create_checkpoint_job(
-            logs, partitions, executors, lambda log_dir: logs.checkpoint_cleaner_offsets(log_dir)
-        )
+        self.write_checkpoints = create_checkpoint_job(logs, partitions, executors, CLEANER_CHECKPOINT)
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
         self._passes: dict[TopicPartition, CleaningPass] = {}

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
@@ -42,6 +42,7 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.registry import FutureLog
 from odradek.storage.errors import LogClosed, StorageError, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import FUTURE_DIR_SUFFIX, MAX_NAME_LENGTH, suffixed_dir_name
 from odradek.storage.types import TopicPartition
 
@@ -52,6 +53,8 @@ Concurrent swaps share their fsyncs of the metadata log and the log directories,
 partition's appends for longer.
 """
 """Minimum interval between log messages for the same error."""
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -70,27 +73,37 @@ class FutureLogCreator:
         self._batchers: dict[LogDir, BatchingJob[_CreateRequest, FutureLog]] = {}
 
     async def create(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
-        """Create a future log and make its directory entry durable. See LogManager.create_future_log for errors."""
+        """Create a future log and make its directory entry durable. Raises like LogManager.plan_future_log."""
         batcher = self._batchers.get(log_dir)
         if batcher is None:
             batcher = self._batchers[log_dir] = BatchingJob("creations", partial(self._run, log_dir))
         return await batcher(_CreateRequest(tp, config))
 
-    async def _run(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> Sequence[FutureLog | Exception]:
-        return await self._executors.run_io(log_dir.path, partial(self._create_all, log_dir, requests))
+    async def _run(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> Sequence[FutureLog | StorageError]:
+        # The batch registers the logs, because a caller may be cancelled while its log is being created.
+        plans = [_attempt(partial(self._logs.plan_future_log, tp, log_dir, config)) for tp, config in requests]
 
-    def _create_all(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> list[FutureLog | Exception]:
-        results: list[FutureLog | Exception] = []
-        for tp, config in requests:
-            try:
-                results.append(self._logs.create_future_log(tp, log_dir, config))
-            except StorageError as error:
-                results.append(error)
-        try:
-            log_dir.sync()
-        except StorageFailure as failure:
-            return [result if isinstance(result, Exception) else failure for result in results]
+        def create_all() -> tuple[list[PartitionLog | StorageError], StorageError | None]:
+            logs = [plan if isinstance(plan, StorageError) else _attempt(plan.run) for plan in plans]
+            return logs, _attempt(log_dir.sync)
+
+        logs, sync_failure = await self._executors.run_io(log_dir.path, create_all)
+        results: list[FutureLog | StorageError] = []
+        for plan, log in zip(plans, logs, strict=True):
+            if isinstance(log, StorageError):
+                results.append(log)
+            else:
+                assert not isinstance(plan, StorageError)
+                future_log = _attempt(partial(self._logs.finish_future_log, plan, log))
+                results.append(sync_failure or future_log)
         return results
+
+
+def _attempt(call: Callable[[], T]) -> T | StorageError:
+    try:
+        return call()
+    except StorageError as error:
+        return error
 
 
 class AlterLogDirsManager:

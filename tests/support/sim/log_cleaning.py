@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from odradek.storage.compaction.task import CleaningResult
 from odradek.storage.log.swap import SegmentSwap
-from odradek.storage.segment.names import CLEANED_SUFFIX
+from odradek.storage.segment.names import CLEANED_SUFFIX, CLEANER_CHECKPOINT
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, plan_cleaning, run_cleaning
 from tests.support.sim.log_model import StoredBatch, replay, stored_batches
 from tests.support.sim.log_simulation import LogSimulation
@@ -43,7 +43,7 @@ def clean(sim: LogSimulation) -> None:
         sim.finish_deletion()
     if _install(sim, result):
         sim.manager.set_cleaner_checkpoint(TP, result.end_offset)
-        sim.manager.checkpoint_cleaner_offsets()
+        sim.manager.write_checkpoints(CLEANER_CHECKPOINT)
 
 
 def _install(sim: LogSimulation, result: CleaningResult) -> bool:

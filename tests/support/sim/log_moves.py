@@ -15,7 +15,8 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.log.copier import LogCopier
-from tests.support.sim import log_cleaning
+from odradek.storage.segment.names import LOG_START_CHECKPOINT
+from tests.support.sim import log_cleaning, moves
 from tests.support.sim.log_simulation import TOPIC_ID, LogSimulation, Step
 from tests.support.sim.log_steps import (
     advance_time,
@@ -32,7 +33,7 @@ from tests.support.sim.log_steps import (
     roll,
     truncate,
 )
-from tests.support.sim.logs import TP
+from tests.support.sim.logs import TP, purge_deleted_logs
 
 DIRECTORY_NAMES = ("a", "b", "c")
 CONCURRENT_STEPS: Sequence[Step] = (
@@ -97,7 +98,7 @@ def begin_move(sim: MovingLogSimulation) -> None:
     target = sim.rng.choice([log_dir for log_dir in sim.manager.dirs if log_dir is not sim.log_dir])
     if target.may_have_checkpoint_entry(TP):
         checkpoint(sim)
-    future = sim.manager.create_future_log(TP, target, sim.config)
+    future = moves.begin_move(sim.manager, TP, target.path)
     sim.copy = LogCopier(sim.log, future.log)
 
 
@@ -145,7 +146,7 @@ def promote_future_log(sim: MovingLogSimulation) -> None:
     sim.log.flush()
     _flush_copy(sim)
     if future.log.log_start_to_checkpoint is not None:
-        sim.manager.checkpoint_log_start_offsets()
+        sim.manager.write_checkpoints(LOG_START_CHECKPOINT)
     sim.assigned_dir_id = future.log_dir.directory_id
     retired = sim.manager.retire_current_log(TP)
     retired.log_dir.sync()
@@ -187,7 +188,7 @@ def verify_promoted_log(sim: MovingLogSimulation) -> None:
 
 def purge(sim: MovingLogSimulation) -> None:
     """Unlink deleted logs whose delay has passed."""
-    sim.manager.deleted_logs.purge(monotonic_ms(sim.clock))
+    purge_deleted_logs(sim.manager, monotonic_ms(sim.clock))
 
 
 def clean(sim: MovingLogSimulation) -> None:

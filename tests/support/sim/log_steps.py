@@ -11,6 +11,12 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
 from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.errors import InvalidProducerEpoch, OutOfOrderSequence, RecordTooLarge, StorageError
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+)
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.log_model import replay, stored_batches
 from tests.support.sim.log_simulation import LogSimulation
@@ -55,7 +61,7 @@ def replicate(sim: LogSimulation) -> None:
     """Append replicated batches with offset gaps, as from a log that was compacted."""
     if sim.manager.cleaner_checkpoint(sim.log.tp) is None:
         sim.manager.set_cleaner_checkpoint(sim.log.tp, 0)
-    sim.manager.checkpoint_cleaner_offsets()
+    sim.manager.write_checkpoints(CLEANER_CHECKPOINT)
     batches, offset = [], sim.model.end
     for _ in range(sim.rng.randint(1, 3)):
         offset += sim.rng.choice((0, 0, 3))
@@ -232,15 +238,13 @@ def delete_records(sim: LogSimulation) -> None:
     sim.requested_log_start = max(sim.requested_log_start, offset)
     sim.log.increment_log_start_offset(offset)
     model.start = max(model.start, offset)
-    sim.manager.checkpoint_log_start_offsets()
+    sim.manager.write_checkpoints(LOG_START_CHECKPOINT)
     sim.acked_log_start = model.start
 
 
 def checkpoint(sim: LogSimulation) -> None:
-    sim.manager.checkpoint_recovery_points()
-    sim.manager.checkpoint_log_start_offsets()
-    sim.manager.checkpoint_high_watermarks()
-    sim.manager.checkpoint_cleaner_offsets()
+    sim.manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT)
+    sim.manager.write_checkpoints(HIGH_WATERMARK_CHECKPOINT, CLEANER_CHECKPOINT)
 
 
 def truncate(sim: LogSimulation) -> None:
@@ -255,7 +259,7 @@ def truncate(sim: LogSimulation) -> None:
         model.truncate_fully_and_start_at(offset)
     sim.log.truncate_to(offset)
     model.truncate(offset)
-    sim.manager.checkpoint_recovery_points()
+    sim.manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     sim.flush()
     sim.acked_log_start = model.start
     bump_epoch(sim)  # a follower truncates only when a new epoch begins

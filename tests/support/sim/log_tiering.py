@@ -12,6 +12,7 @@ from dataclasses import replace
 from odradek.storage.errors import OffsetInRemoteTier
 from odradek.storage.producers.snapshot import read_snapshot
 from odradek.storage.remote.metadata import RemoteLog
+from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from tests.support.sim import log_steps, logs
 from tests.support.sim.log_model import replay
 from tests.support.sim.log_moves import MovingLogSimulation
@@ -105,6 +106,6 @@ def apply_total_retention(sim: TieredLogSimulation) -> None:
     """Advance the log start offset, checkpoint it and remove the remote segments below it."""
     sim.requested_log_start = sim.model.start = sim.log.remote_retention_start_offset(sim.clock.now_ms())
     sim.log.increment_log_start_offset(sim.model.start)
-    sim.manager.checkpoint_log_start_offsets()
+    sim.manager.write_checkpoints(LOG_START_CHECKPOINT)
     sim.acked_log_start = sim.model.start
     sim.remote.replace([segment for segment in sim.remote if segment.end_offset <= sim.model.start], [])

@@ -9,6 +9,7 @@ from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
+from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset
@@ -134,3 +135,13 @@ def upload(log: PartitionLog, end_offset: int | None = None) -> None:
 def remote_segment(base_offset: int, end_offset: int, max_timestamp: int = NOW, size: int = 100) -> RemoteSegment:
     partition = TopicIdPartition(bytes(16), *TP)
     return RemoteSegment(partition, base_offset.to_bytes(16), base_offset, end_offset, max_timestamp, (), size, 0, 0)
+
+
+def purge_deleted_logs(manager: LogManager, now_ms: int) -> int:
+    """Purge all directories in the calling thread, and return the number of logs that were due."""
+    count = 0
+    for log_dir in manager.dirs:
+        purge = manager.deleted_logs.plan_purge(now_ms, log_dir)
+        manager.deleted_logs.finish_purge(purge, purge.run())
+        count += len(purge.paths)
+    return count

@@ -13,7 +13,8 @@ def begin_move(manager: LogManager, tp: TopicPartition, path: str) -> FutureLog:
     """Create a future log in another directory."""
     log_dir = manager.dir_for_path(path)
     assert log_dir is not None, path
-    return manager.create_future_log(tp, log_dir, manager.logs[tp].config)
+    creation = manager.plan_future_log(tp, log_dir, manager.logs[tp].config)
+    return manager.finish_future_log(creation, creation.run())
 
 
 def catch_up(manager: LogManager, future: FutureLog, *, max_bytes: int = 1 << 20) -> None:

@@ -29,10 +29,7 @@ MAX_CACHED_TOPIC_NAMES = 50_000
 
 
 class _GroupHashCache:
-    """Caches group hashes by set of topic names. It is valid only for the given `topics` and `racks`.
-
-    Executor threads may add entries.
-    """
+    """Caches group hashes by set of topic names. It is valid only for the given `topics` and `racks`."""
 
     __slots__ = ("_by_names", "_name_count", "racks", "topics")
 

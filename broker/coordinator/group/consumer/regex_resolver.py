@@ -162,11 +162,9 @@ class TopicRegexResolver:
         topics = list(image.topics_by_name)
         metadata_offset, now_ms = self._context.metadata_offset(), self._context.now_ms()
 
-        def compute() -> list[CoordinatorRecord]:
+        def compute() -> tuple[frozenset[str], list[CoordinatorRecord]]:
             matches = match_topics(expressions, topics)
-            # Warm the hash cache here, so that the event loop does not have to.
-            self._context.topic_hashes.group_hash(frozenset().union(*matches.values()), image)
-            return [
+            return frozenset().union(*matches.values()), [
                 regex_record(group_id, expression, ResolvedRegex(matched, metadata_offset, now_ms))
                 for expression, matched in matches.items()
             ]
@@ -174,7 +172,8 @@ class TopicRegexResolver:
         try:
             if may_describe_topic is not None:
                 topics = [topic async for topic in sliced(topics) if may_describe_topic(topic)]
-            records = await self._context.run_in_executor(compute)
+            matched_topics, records = await self._context.run_in_executor(compute)
+            await self._context.topic_hashes.preload(matched_topics, self._context.image)
         except Exception:  # The next heartbeat retries the resolution.
             logger.exception("failed to resolve regular expressions group=%s", group_id)
             return

@@ -27,6 +27,7 @@ from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.recording_watcher import RecordingWatcher
+from tests.support.sim.logs import purge_deleted_logs
 from tests.support.sim.moves import begin_move, catch_up
 
 
@@ -82,8 +83,8 @@ def test_deleted_topic_is_removed_immediately_and_purged_after_delay(hosted: Par
     with pytest.raises(UnknownPartition):
         hosted.manager.get("t", 0)
     assert len(dirs_in(tmp_path, "-delete")) == 1
-    assert hosted.logs.deleted_logs.purge(NOW_MS + 59_999) == 0
-    assert hosted.logs.deleted_logs.purge(NOW_MS + 60_000) == 1
+    assert purge_deleted_logs(hosted.logs, NOW_MS + 59_999) == 0
+    assert purge_deleted_logs(hosted.logs, NOW_MS + 60_000) == 1
     assert dirs_in(tmp_path) == []
 
 

@@ -5,6 +5,7 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
+from odradek.storage.segment.names import CLEANER_CHECKPOINT
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append
 
@@ -41,7 +42,7 @@ def test_checkpoint_survives_restart(start, tmp_path):
     create(manager, TP, OTHER)
     assert manager.cleaner_checkpoint(TP) is None
     manager.set_cleaner_checkpoint(TP, 3)
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     assert (tmp_path / "cleaner-offset-checkpoint").read_bytes() == b"0\n1\nt 0 3\n"
     manager = start()
     assert (manager.cleaner_checkpoint(TP), manager.cleaner_checkpoint(OTHER)) == (3, None)
@@ -59,9 +60,9 @@ def test_log_deletion_removes_checkpoint(start, tmp_path):
     create(manager, TP, OTHER)
     for tp in (TP, OTHER):
         manager.set_cleaner_checkpoint(tp, 2)
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     manager.delete(TP)
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     assert (tmp_path / "cleaner-offset-checkpoint").read_bytes() == b"0\n1\nt 1 2\n"
     create(manager, TP)
     assert manager.cleaner_checkpoint(TP) is None

@@ -13,8 +13,9 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import LogClosed, StorageFailure
+from odradek.storage.segment.names import CLEANER_CHECKPOINT, RECOVERY_POINT_CHECKPOINT
 from odradek.storage.types import TopicPartition
-from tests.support.sim.logs import append, batch, read_all
+from tests.support.sim.logs import append, batch, purge_deleted_logs, read_all
 from tests.support.sim.moves import begin_move, catch_up, copy_all, swap
 
 TP = TopicPartition("t", 0)
@@ -109,9 +110,9 @@ def test_swap_makes_future_log_current(manager, tmp_path, clock):
     read_result.region.release()
     (name,) = subdirectories(tmp_path / "a")
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now_ms() + CONFIG.file_delete_delay_ms - 1)
+    purge_deleted_logs(manager, clock.now_ms() + CONFIG.file_delete_delay_ms - 1)
     assert subdirectories(tmp_path / "a") == [name]
-    manager.deleted_logs.purge(clock.now_ms() + CONFIG.file_delete_delay_ms)
+    purge_deleted_logs(manager, clock.now_ms() + CONFIG.file_delete_delay_ms)
     assert subdirectories(tmp_path / "a") == []
 
 
@@ -157,7 +158,7 @@ def test_dropped_future_log_is_deleted_after_delay(manager, tmp_path, clock):
     assert manager.future_logs == {}
     (name,) = subdirectories(tmp_path / "b")
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now_ms() + 60_000)
+    purge_deleted_logs(manager, clock.now_ms() + 60_000)
     assert subdirectories(tmp_path / "b") == []
     append(manager.logs[TP])
     manager.drop_future_log(TP)
@@ -272,12 +273,36 @@ def test_future_log_uses_shared_stats_only_after_promotion(manager, tmp_path):
 
 def test_cleaner_checkpoint_moves_with_log(manager, tmp_path):
     manager.set_cleaner_checkpoint(TP, 4)
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     catch_up(manager, begin_move(manager, TP, str(tmp_path / "b")))
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     assert not (tmp_path / "b/cleaner-offset-checkpoint").read_bytes().startswith(b"0\n1\n")
     swap(manager, TP)
     assert manager.cleaner_checkpoint(TP) == 4
-    manager.checkpoint_cleaner_offsets()
+    manager.write_checkpoints(CLEANER_CHECKPOINT)
     assert (tmp_path / "a/cleaner-offset-checkpoint").read_bytes() == b"0\n0\n"
     assert (tmp_path / "b/cleaner-offset-checkpoint").read_bytes() == b"0\n1\nt 0 4\n"
+
+
+def test_future_log_of_a_partition_that_was_deleted_during_its_creation_is_deleted(manager, tmp_path):
+    creation = manager.plan_future_log(TP, manager.dirs[1], CONFIG)
+    log = creation.run()
+    manager.delete(TP)
+    manager.create(TP, TOPIC_ID[::-1], CONFIG)
+    with pytest.raises(LogClosed):
+        manager.finish_future_log(creation, log)
+    purge_deleted_logs(manager, 1 << 60)
+    assert (dict(manager.future_logs), subdirectories(tmp_path / "b")) == ({}, [])
+
+
+def test_delayed_checkpoint_does_not_give_a_recreated_log_the_offsets_of_the_deleted_one(manager, tmp_path):
+    manager.logs[TP].flush()
+    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
+    append(manager.logs[TP])
+    manager.logs[TP].flush()
+    checkpoint = manager.plan_checkpoint(manager.dirs[0], RECOVERY_POINT_CHECKPOINT)
+    list(checkpoint.read_offsets())
+    manager.delete(TP)
+    manager.create(TP, TOPIC_ID[::-1], CONFIG)
+    checkpoint.write()
+    assert manager.dirs[0].read_checkpoint(RECOVERY_POINT_CHECKPOINT) == {}

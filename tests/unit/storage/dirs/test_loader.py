@@ -9,6 +9,7 @@ from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.loader import LogDirLoader
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.segment.names import RECOVERY_POINT_CHECKPOINT
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch
 from tests.support.sim.rng import SeededRng
@@ -86,7 +87,7 @@ def test_bytes_to_scan_excludes_segments_below_recovery_point(start_manager, tmp
         append(log)
     log.flush()
     append(log)
-    manager.checkpoint_recovery_points()
+    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     manager.close(clean=False)
     (loader,) = start_manager(tmp_path).begin_loading(config_for)
     loader.discover_logs()

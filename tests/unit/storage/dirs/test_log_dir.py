@@ -14,7 +14,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.sim.logs import append
+from tests.support.sim.logs import append, purge_deleted_logs
 from tests.support.sim.rng import SeededRng
 
 TOPIC_ID = bytes(range(16))
@@ -179,7 +179,7 @@ def test_remnant_of_failed_creation_is_removed_at_next_startup(faulty, start_man
     reopened = start_manager(tmp_path / "a", tmp_path / "b")
     assert reopened.logs[log.tp].log_end_offset == 3
     assert reopened.logs[log.tp].path == log.path
-    reopened.deleted_logs.purge(1 << 62)
+    purge_deleted_logs(reopened, 1 << 62)
     assert not list(target.glob("t-*"))
 
 

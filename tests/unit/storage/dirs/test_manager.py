@@ -16,10 +16,11 @@ from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs, NoUsable
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import DirLocked, InconsistentTopicId, StorageError, StorageFailure
+from odradek.storage.segment.names import HIGH_WATERMARK_CHECKPOINT, LOG_START_CHECKPOINT, RECOVERY_POINT_CHECKPOINT
 from odradek.storage.types import TopicPartition
 from tests.support.sim import moves
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.sim.logs import append
+from tests.support.sim.logs import append, purge_deleted_logs
 
 CONFIG = LogConfig()
 TOPIC_ID = bytes(range(16))
@@ -149,7 +150,7 @@ def test_unrecognized_entries_are_not_modified(start_manager, tmp_path):
     assert manager.logs == {}
     manager.create(TopicPartition("t", 0), TOPIC_ID, CONFIG)
     manager.delete(TopicPartition("t", 0))
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     manager.close()
     assert set(before) <= set(os.listdir(tmp_path))
 
@@ -164,9 +165,9 @@ def test_deleted_log_is_renamed_immediately_and_unlinked_after_delay(start_manag
     assert tp not in manager.logs
     (name,) = [name for name in os.listdir(tmp_path) if name.startswith("t-0")]
     assert name.endswith("-delete")
-    manager.deleted_logs.purge(clock.now_ms() + 59_999)
+    purge_deleted_logs(manager, clock.now_ms() + 59_999)
     assert (tmp_path / name).exists()
-    assert manager.deleted_logs.purge(clock.now_ms() + 60_000) == 1
+    assert purge_deleted_logs(manager, clock.now_ms() + 60_000) == 1
     assert not (tmp_path / name).exists()
     assert len(found.region.read()) == found.size
     found.region.release()
@@ -179,7 +180,7 @@ def test_interrupted_deletions_resume_at_startup(start_manager, tmp_path):
     (leftover / "00000000000000000000.log").write_bytes(b"")
     manager = start_manager(tmp_path)
     assert manager.logs == {}
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     assert not leftover.exists()
 
 
@@ -190,11 +191,11 @@ def test_interrupted_deletions_wait_until_all_directories_are_online(start_manag
     (leftover / "00000000000000000000.log").write_bytes(b"records")
     (tmp_path / "b").write_bytes(b"not mounted")
     manager = start_manager(tmp_path / "a", tmp_path / "b")
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     assert leftover.exists()
     manager.close()
     (tmp_path / "b").unlink()
-    start_manager(tmp_path / "a", tmp_path / "b").deleted_logs.purge(1 << 60)
+    purge_deleted_logs(start_manager(tmp_path / "a", tmp_path / "b"), 1 << 60)
     assert not leftover.exists()
 
 
@@ -329,7 +330,7 @@ def test_checkpoint_write_failure_affects_only_its_directory(start_manager, tmp_
         append(manager.create(TopicPartition("t", partition), TOPIC_ID, CONFIG))
     (tmp_path / "A" / "replication-offset-checkpoint.tmp").mkdir()
     with pytest.raises(StorageFailure) as caught:
-        manager.checkpoint_high_watermarks()
+        manager.write_checkpoints(HIGH_WATERMARK_CHECKPOINT)
     assert manager.dir_for_path(caught.value.path).path == str(tmp_path / "A")
     assert (tmp_path / "B/replication-offset-checkpoint").read_bytes() == b"0\n1\nt 1 1\n"
     manager.close()
@@ -378,7 +379,7 @@ def test_longest_topic_name_can_be_deleted_and_recreated(start_manager, tmp_path
     manager = start_manager(tmp_path)
     assert manager.logs[tp].log_end_offset == 2
     manager.reconcile_deleted_logs({TOPIC_ID: tp.topic})
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     assert [name for name in os.listdir(tmp_path) if name.startswith("n")] == [f"{tp.topic}-0"]
 
 
@@ -409,7 +410,7 @@ def test_case_collision_survives_deletion_and_restart(start_manager, tmp_path, f
         with pytest.raises(StorageError):
             manager.create(upper, TOPIC_ID[::-1], CONFIG)
         remove(manager, upper)
-        manager.deleted_logs.purge(1 << 60)
+        purge_deleted_logs(manager, 1 << 60)
         assert manager.dirs[0].is_online and (tmp_path / "Events-0").exists()
         kill(manager)
         manager = start_manager(tmp_path)
@@ -461,16 +462,15 @@ def test_log_that_is_lost_before_its_first_checkpoint_stays_offline(start_manage
     flushed, empty = TopicPartition("t", 0), TopicPartition("t", 1)
     logs = [manager.create(tp, TOPIC_ID, CONFIG) for tp in (flushed, empty)]
     if checkpoint == "while empty":
-        manager.checkpoint_recovery_points()
-        manager.checkpoint_high_watermarks()
+        manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT)
     append(logs[0])
     logs[0].advance_high_watermark(1)
     for log in logs:
         log.flush()
     if checkpoint == "recovery points":
-        manager.checkpoint_recovery_points()
+        manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     elif checkpoint == "high watermarks":
-        manager.checkpoint_high_watermarks()
+        manager.write_checkpoints(HIGH_WATERMARK_CHECKPOINT)
     kill(manager)
     for log in logs:
         shutil.rmtree(log.path)
@@ -508,18 +508,16 @@ def test_entry_of_a_moved_log_stays_in_the_destination_until_checkpoints_cover_i
     log = manager.create(tp, TOPIC_ID, CONFIG)
     future = moves.begin_move(manager, tp, str(tmp_path / "b"))
     for _ in range(2):
-        manager.checkpoint_recovery_points()
-        manager.checkpoint_high_watermarks()
+        manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT)
         append(log)
         log.advance_high_watermark(log.log_end_offset)
         log.flush()
         moves.catch_up(manager, future)
         future.record_flush()
     moves.swap(manager, tp)
-    manager.checkpoint_log_start_offsets()
-    manager.checkpoint_high_watermarks()
+    manager.write_checkpoints(LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT)
     assert [read_first_flushes(PosixFileSystem(), log_dir.path) for log_dir in manager.dirs] == [{}, {tp: 2}]
-    manager.checkpoint_recovery_points()
+    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     assert not list(tmp_path.glob("*/first-flushes"))
 
 
@@ -542,7 +540,7 @@ def test_directory_of_an_earlier_topic_does_not_hide_a_lost_log(start_manager, t
     manager, tp, new_id = start_manager(tmp_path), TopicPartition(topic, 0), TOPIC_ID[::-1]
     append(manager.create(tp, TOPIC_ID, CONFIG), 2)
     manager.logs[tp].flush()
-    manager.checkpoint_recovery_points()
+    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     remove(manager, tp)
     is_created = successor != "never created"
     if is_created:
@@ -578,7 +576,7 @@ def test_first_flush_of_a_purged_log_does_not_keep_its_successor_offline(start_m
     append(manager.create(tp, TOPIC_ID, CONFIG))
     manager.logs[tp].flush()
     manager.delete(tp)
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     kill(manager)  # after the topic was recreated in the metadata
     manager = start_manager(tmp_path)
     manager.ensure_safe_to_recreate(tp, manager.dirs[0].directory_id, TOPIC_ID[::-1])
@@ -596,7 +594,7 @@ def test_deleted_directory_is_kept_only_if_it_is_the_last_copy(start_manager, tm
     kill(manager)
     manager = start_manager(tmp_path)
     manager.reconcile_deleted_logs({} if state == "topic deleted" else {TOPIC_ID: topic})
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     assert len(list(tmp_path.glob("*-delete"))) == (state == "lost")
     if state == "lost":
         with pytest.raises(StorageFailure):

@@ -10,8 +10,14 @@ from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.copier import LogCopier
+from odradek.storage.segment.names import (
+    CLEANER_CHECKPOINT,
+    HIGH_WATERMARK_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+)
 from odradek.storage.types import TopicPartition
-from tests.support.sim.logs import append, batch, read_base_offsets
+from tests.support.sim.logs import append, batch, purge_deleted_logs, read_base_offsets
 from tests.support.sim.moves import begin_move, catch_up, copy_all, swap
 
 TP = TopicPartition("t", 0)
@@ -95,7 +101,7 @@ def test_move_can_resume_after_restart(manager_with_move, start, tmp_path, is_cl
 
 
 def test_torn_future_log_is_recovered_from_recovery_point(manager_with_move, start, tmp_path):
-    manager_with_move.checkpoint_recovery_points()
+    manager_with_move.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     segment = sorted(entry for entry in os.listdir(tmp_path / "b" / name) if entry.endswith(".log"))[-1]
     with open(tmp_path / "b" / name / segment, "ab") as file:
@@ -172,7 +178,7 @@ def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
 
 def test_unsynced_file_paths_are_updated_on_promotion(manager_with_move, start, tmp_path):
     catch_up(manager_with_move, manager_with_move.future_logs[TP])
-    manager_with_move.checkpoint_recovery_points()
+    manager_with_move.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     manager_with_move.retire_current_log(TP)
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     (tmp_path / "b" / name / "00000000000000000000.txnindex").write_bytes(b"torn")  # rebuilt by recovery
@@ -197,7 +203,7 @@ def test_future_log_in_same_directory_as_current_log_is_marked_stray(manager_wit
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     (tmp_path / "b" / name).rename(tmp_path / "a" / name)
     manager = start()
-    manager.checkpoint_high_watermarks()
+    manager.write_checkpoints(HIGH_WATERMARK_CHECKPOINT)
     assert (tmp_path / "a/replication-offset-checkpoint").read_bytes() == b"0\n1\nt 0 0\n"
     reconcile(manager, assigned_dir=0)
     assert (list(manager.logs), manager.future_logs) == ([TP], {})
@@ -235,7 +241,7 @@ def test_future_log_with_current_topic_id_wins_conflict(manager_with_move, start
     manager = start(names="abc")
     manager.delete(TP)
     assert manager.future_logs == {}
-    manager.deleted_logs.purge(1 << 60)
+    purge_deleted_logs(manager, 1 << 60)
     for dir_name, topic_id in (("b", TOPIC_ID), ("c", OTHER_ID)):
         manager.set_preferred_dir(TP, str(tmp_path / "a"))
         append(manager.create(TP, topic_id, CONFIG), 1 if dir_name == "b" else 2)
@@ -245,7 +251,7 @@ def test_future_log_with_current_topic_id_wins_conflict(manager_with_move, start
         if (topic_id == TOPIC_ID) is is_first_current:
             shutil.copytree(tmp_path / "a" / "t-0", tmp_path / "kept-a" / "t-0")
         manager.delete(TP)
-        manager.deleted_logs.purge(1 << 60)
+        purge_deleted_logs(manager, 1 << 60)
     manager.close(clean=False)
     for dir_name in "abc":
         shutil.copytree(tmp_path / f"kept-{dir_name}", tmp_path / dir_name, dirs_exist_ok=True)
@@ -268,10 +274,8 @@ def test_checkpoints_include_future_logs_and_drop_moved_logs(manager_with_move, 
 
     def write() -> dict[str, list[bytes]]:
         manager.logs[TP].flush()
-        manager.checkpoint_recovery_points()
-        manager.checkpoint_log_start_offsets()
-        manager.checkpoint_high_watermarks()
-        manager.checkpoint_cleaner_offsets()
+        manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT)
+        manager.write_checkpoints(HIGH_WATERMARK_CHECKPOINT, CLEANER_CHECKPOINT)
         return {
             dir_name: [(tmp_path / dir_name / f"{name}-checkpoint").read_bytes() for name in CHECKPOINTS]
             for dir_name in "ab"
@@ -305,7 +309,7 @@ def test_unflushed_future_log_data_is_recopied_after_unclean_shutdown(
 ):
     """A power failure may have lost batches in the middle, which later clean shutdowns do not repair."""
     copy_all(manager_with_move.logs[TP], manager_with_move.future_logs[TP])
-    manager_with_move.checkpoint_recovery_points()
+    manager_with_move.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     manager = start()
     for _ in range(later_clean_shutdowns):
         reconcile(manager, assigned_dir=0)

@@ -175,5 +175,6 @@ def test_eviction_is_disabled_during_shutdown(fs, clock, rng, tmp_path):
     assert len(manager.open_files) == 3
     for task in closing:
         task.run_worker()
-    manager.finish_closing(closing)
+    for closer in closing:
+        manager.finish_closing(closer)
     assert (len(manager.open_files), (tmp_path / ".kafka_cleanshutdown").exists()) == (0, True)

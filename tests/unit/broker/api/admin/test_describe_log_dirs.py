@@ -24,6 +24,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import PartitionHost, request_context
+from tests.support.sim.moves import begin_move
 
 T0, T1, T2 = (TopicPartition("t", number) for number in range(3))
 LATEST_VERSION = 5
@@ -119,7 +120,7 @@ async def test_size_matches_log_files(harness: LogDirsHarness) -> None:
 
 async def test_moving_partition_lists_current_and_future_log(harness: LogDirsHarness) -> None:
     harness.append(T0, 5)
-    future = harness.logs.create_future_log(T0, harness.logs.dirs[1], LogConfig())
+    future = begin_move(harness.logs, T0, harness.logs.dirs[1].path)
     logs_by_dir = await harness.list_logs()
     assert logs_by_dir["a"] == [("t-0", 0, False)]
     assert logs_by_dir["b"] == [("t-1", 0, False), ("t-0", 5, True)]
@@ -130,7 +131,7 @@ async def test_moving_partition_lists_current_and_future_log(harness: LogDirsHar
 
 
 async def test_future_log_lag_is_unknown_if_current_log_is_offline(harness: LogDirsHarness) -> None:
-    harness.logs.create_future_log(T0, harness.logs.dirs[1], LogConfig())
+    begin_move(harness.logs, T0, harness.logs.dirs[1].path)
     harness.hosted.manager.handle_storage_failure(StorageFailure("I/O error", harness.paths[0]))
     assert (await harness.list_logs())["b"] == [("t-1", 0, False), ("t-0", -1, True)]
 

@@ -26,8 +26,14 @@ class FakeDisk:
         self.failures: dict[TopicPartition, Exception] = {}
         self.sync_failure: StorageFailure | None = None
 
-    def create_future_log(self, tp: TopicPartition, log_dir: Any, config: LogConfig) -> Any:
+    def plan_future_log(self, tp: TopicPartition, log_dir: Any, config: LogConfig) -> Any:
         assert log_dir is self
+        return SimpleNamespace(run=lambda: self._create(tp))
+
+    def finish_future_log(self, creation: Any, log: Any) -> Any:
+        return log
+
+    def _create(self, tp: TopicPartition) -> Any:
         if tp in self.failures:
             raise self.failures[tp]
         self.calls.append(str(tp))
