@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import thread_ownership
 from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled
@@ -37,6 +38,11 @@ FIXTURE_MARKERS = {
     "seed": "randomised",
 }
 """Markers that a test gets by using a fixture."""
+
+thread_ownership.install()
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, (os.path.dirname(thread_ownership.__file__), os.environ.get("PYTHONPATH")))
+)
 
 settings.register_profile("odradek", deadline=None, print_blob=True, derandomize=not os.environ.get("SEED"))
 settings.load_profile("odradek")
@@ -112,6 +118,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason="requires the pure Python modules; set ODRADEK_PURE=1"))
         if reason and item.get_closest_marker("jvm") and not is_ci():
             item.add_marker(pytest.mark.skip(reason=reason))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Iterator[None]:
+    """Fail a test during which a worker thread has changed the event loop's state in this process."""
+    try:
+        yield
+    finally:
+        violations, thread_ownership.violations[:] = list(thread_ownership.violations), []
+    assert not violations, violations[0]
 
 
 @pytest.fixture(scope="session")

@@ -20,7 +20,8 @@ def find_damaged_partitions(components: MonitoredComponents) -> dict[TopicPartit
             path, damage = ranges[0]
             damaged[tp] = f"ranges={len(ranges)} path={path} {damage.describe()}"
     for log_dir in logs.dirs:
-        damaged.update((tp, log.reason) for tp, log in log_dir.offline_logs.items())
+        # A copy, because a startup step may be running in a thread.
+        damaged.update((tp, log.reason) for tp, log in list(log_dir.offline_logs.items()))
     return damaged
 
 

@@ -156,8 +156,8 @@ class BrokerProcess:
         """Launch the process without waiting for it."""
         assert self.process is None, "already running"
         self.prepare()
-        python_path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
-        environment = {**os.environ, "PYTHONPATH": python_path, **self.environment}
+        paths = filter(None, (os.environ.get("PYTHONPATH"), self.environment.get("PYTHONPATH"), str(ROOT)))
+        environment = {**os.environ, **self.environment, "PYTHONPATH": os.pathsep.join(paths)}
         command = self.command()
         with self.log_path.open("ab") as log:
             self._log_start = log.tell()

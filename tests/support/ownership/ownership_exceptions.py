@@ -1,0 +1,97 @@
+"""What worker threads may change, although the event loop has created it. See `thread_ownership`.
+
+Before adding an entry, consider returning a result that the event loop applies.
+"""
+
+UNCHECKED_PACKAGES = ("odradek.broker.client.", "odradek.broker.tools.")
+"""These run outside the broker's event loop, or use one of their own."""
+
+COMPILED_STATE = {
+    "Connection",
+    "OpenSegmentCache",
+    "Partition",
+    "PartitionLog",
+    "PartitionManager",
+    "RequestDispatcher",
+}
+"""The compiled classes whose methods a worker may not call."""
+
+HANDED_OVER = {
+    # Plans. The event loop does not use one while it runs.
+    "BatchUpload",
+    "DirectWrite",
+    "FlushPlan",
+    "LatenessScan",
+    "PendingBatchSearch",
+    "RecordTimestampLookup",
+    "SegmentCheck",
+    "SegmentDeletion",
+    "SegmentHydration",
+    "SegmentSwap",
+    "TimestampSearch",
+    "_Append.validation",
+    "_Entry",
+    "_IndexCollector",
+    "_Pack",
+    "_StagedFile",
+    # Created by a worker, but without a constructor in which the check could see that.
+    "TlsContext",
+    "_SameSchemeRedirectHandler",
+}
+"""Classes, with their subclasses, or single attributes that belong to one worker at a time."""
+
+THREAD_SAFE = {
+    # The file system, which has its own locks and threads (ADR 23).
+    "AlignedBufferPool",
+    "Disk",
+    "IoQueue",
+    "LogDir._handle",
+    "LogDir._lock",
+    "PosixDirHandle",
+    "PosixFile",
+    "PosixLock",
+    "QueuedFile",
+    "_Batch",
+    "_Operation",
+    # Single appends and removals, by the thread of an isolated disk and by the purge.
+    "LogDeletionQueue._postponed_renames",
+    # Guarded by locks.
+    "FirstFlushJournal",
+    "LogDir._last_checkpoints",
+    "LogDir._stored_checkpoints",
+    "RecentLogHandler",
+}
+"""Classes, with their subclasses, or single attributes that are designed for several threads."""
+
+_STORAGE = "odradek.storage."
+_ONE_LOG = tuple(f"{_STORAGE}{name}." for name in ("delivery", "limits", "log", "producers", "segment", "stats"))
+_SEGMENT_FILES = tuple(f"{_STORAGE}segment.{name}." for name in ("damage", "indexes", "log_file", "recovery", "scan"))
+
+EXCLUSIVE_ACCESS = {
+    # Startup and shutdown, while the event loop serves only health checks and progress.
+    "StorageComponents.lock_dirs.<locals>.open_dirs": (_STORAGE,),
+    "DiskStallMonitor.run_startup_step.<locals>.run": (_STORAGE, "odradek.broker.partition."),
+    "LogDirLoader.discover_logs": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
+    "LogDirLoader.mark_in_use": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
+    "LogDirLoader.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}stats.LoadProgress"),
+    "LogDirCloser.run_worker": (f"{_STORAGE}dirs.loader.", *_ONE_LOG),
+    "LogManager.finish_closing": (f"{_STORAGE}log.",),
+    # A future log, between `FutureLog.begin_step` and `end_step`.
+    "_run_step": _ONE_LOG,
+    # Plans that open their own files, or write a segment that is not in a log yet.
+    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan.", f"{_STORAGE}stats.LoadProgress"),
+    "FileUpload.close": _SEGMENT_FILES,
+    "FileUpload.open": _SEGMENT_FILES,
+    "BatchUpload.read": _SEGMENT_FILES,
+    "RangeUpload.locate": _SEGMENT_FILES,
+    "SegmentHydration.add_chunk": (f"{_STORAGE}segment.",),
+    "SegmentHydration.add_index": (f"{_STORAGE}segment.",),
+    "SegmentHydration.discard": (f"{_STORAGE}segment.",),
+    "SegmentHydration.finish": (f"{_STORAGE}segment.",),
+    # Guarded by a lock.
+    "FsyncMetrics.run": ("odradek.broker.runtime.instruments.Histogram",),
+    # Counts with single increments and decrements.
+    "PosixFile.close": (f"{_STORAGE}limits.",),
+    "PosixFile.unpin": (f"{_STORAGE}limits.",),
+}
+"""For each function, the prefixes of the qualified class names whose objects it may change."""
