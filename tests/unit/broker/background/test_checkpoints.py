@@ -15,7 +15,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig, LogManagerConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.log_dir import LogDir
-from odradek.storage.dirs.renames import LogDeletionQueue
+from odradek.storage.dirs.renames import LogPurge, PurgeResult
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
@@ -142,10 +142,10 @@ async def test_failed_checkpoint_write_takes_directory_offline(
     failing = harness.host.logs.dirs[0]
     write = LogDir.write_checkpoint
 
-    def failing_write(log_dir: LogDir, name: str, offsets: Any) -> None:
+    def failing_write(log_dir: LogDir, *arguments: Any) -> bool:
         if log_dir is failing:
             raise StorageFailure("I/O error", failing.path)
-        write(log_dir, name, offsets)
+        return write(log_dir, *arguments)
 
     monkeypatch.setattr(LogDir, "write_checkpoint", failing_write)
     await harness.checkpoints.checkpoint_high_watermarks()
@@ -248,17 +248,17 @@ async def test_concurrent_purges_are_serialized(harness: CheckpointHarness, monk
     harness.host.create("t", partitions=8)
     harness.host.delete("t")
     running, max_running = [], 0
-    purge = LogDeletionQueue.purge
+    run = LogPurge.run
 
-    def recording_purge(logs: LogDeletionQueue, now_ms: int, log_dir: Any) -> int:
+    def recording_run(purge: LogPurge) -> PurgeResult:
         nonlocal max_running
-        running.append(log_dir)
-        max_running = max(max_running, running.count(log_dir))
-        count = purge(logs, now_ms, log_dir)
-        running.remove(log_dir)
-        return count
+        running.append(purge.log_dir)
+        max_running = max(max_running, running.count(purge.log_dir))
+        result = run(purge)
+        running.remove(purge.log_dir)
+        return result
 
-    monkeypatch.setattr(LogDeletionQueue, "purge", recording_purge)
+    monkeypatch.setattr(LogPurge, "run", recording_run)
     await asyncio.gather(*(harness.checkpoints.purge() for _ in range(8)), harness.checkpoints.after_retention_check())
     assert max_running == 1
     assert harness.host.logs.deleted_logs.next_purge_ms() is None
