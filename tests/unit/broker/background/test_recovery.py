@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -96,14 +97,17 @@ async def test_parallel_loading_matches_sequential_loading(tmp_path: Path) -> No
 async def test_slow_startup_logs_progress(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     create_logs_and_crash(tmp_path, count=3)
     startup = Startup(tmp_path, threads=1)
-    seen = []
+    seen, loop = [], asyncio.get_running_loop()
 
-    def record_progress(tp: TopicPartition) -> LogConfig:
+    async def report_progress() -> None:
         startup.clock.wall_ms += 1_000
         ((delay_ms, report, _),) = startup.scheduler.due[-1:]
         assert delay_ms == PROGRESS_INTERVAL_MS
         report()
         seen.append(startup.recovery.describe_progress())
+
+    def record_progress(tp: TopicPartition) -> LogConfig:
+        asyncio.run_coroutine_threadsafe(report_progress(), loop).result()
         return CONFIG
 
     with caplog.at_level("INFO"):
