@@ -116,8 +116,7 @@ class ShiftedClock:
         self._path = directory / "shift"
         self._path.write_bytes(_NANOSECONDS.pack(0))
         (directory / "sitecustomize.py").write_text(_SHIM.format(path=str(self._path), size=_NANOSECONDS.size))
-        paths = (str(directory), str(ROOT), os.environ.get("PYTHONPATH"))
-        self.environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+        self.environment = {"PYTHONPATH": os.pathsep.join((str(directory), str(ROOT)))}
 
     def set(self, shift_s: float) -> None:
         """Set the offset from the system clock."""
