@@ -16,7 +16,6 @@ from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader
-from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogConfigProvider, LogManager
 from odradek.storage.errors import StorageFailure
 
@@ -130,29 +129,19 @@ class LogRecoveryManager:
 
         An I/O error takes the affected directory offline instead of being raised.
         """
-        failures: dict[LogDir, StorageFailure] = {}
-        await asyncio.gather(*(self._close_unless_stalled(closer, failures) for closer in self._logs.begin_closing()))
-        # Last, because this changes the registry, which the threads read.
-        for log_dir, failure in failures.items():
-            self._logs.handle_log_dir_failure(log_dir, failure)
+        await asyncio.gather(*map(self._close_unless_stalled, self._logs.begin_closing()))
 
-    async def _close_unless_stalled(self, closer: LogDirCloser, failures: dict[LogDir, StorageFailure]) -> None:
+    async def _close_unless_stalled(self, closer: LogDirCloser) -> None:
         with suppress(StorageFailure):  # the next startup recovers the directory
-            failure = await unless_stalled(partial(self._close_dir, closer), closer.log_dir.disk)
-            if failure is not None:
-                failures[closer.log_dir] = failure
+            await unless_stalled(partial(self._close_dir, closer), closer.log_dir.disk)
 
-    async def _close_dir(self, closer: LogDirCloser) -> StorageFailure | None:
-        def finish() -> StorageFailure | None:
-            try:
-                self._logs.finish_closing(closer)
-            except StorageFailure as failure:
-                return failure
-            return None
-
+    async def _close_dir(self, closer: LogDirCloser) -> None:
         thread_count = min(max(self.thread_count, MIN_CLOSE_THREADS), closer.log_count)
         await self._executors.run_parallel(closer.log_dir.path, [closer.run_worker] * thread_count)
-        return await self._executors.run_io(closer.log_dir.path, finish)
+        try:
+            await self._executors.run_io(closer.log_dir.path, self._logs.plan_final_checkpoints(closer))
+        except StorageFailure as failure:
+            self._logs.handle_log_dir_failure(closer.log_dir, failure)
 
 
 def _format_progress(loader: LogDirLoader, elapsed_seconds: float) -> str:

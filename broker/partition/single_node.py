@@ -32,6 +32,9 @@ from odradek.storage.errors import InconsistentTopicId, StorageError, StorageFai
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 
+LOGS_PER_CREATION = 200
+"""Bounds the time for which planning and registering logs blocks the event loop."""
+
 logger: Final = logging.getLogger(__name__)
 
 
@@ -155,14 +158,13 @@ class SingleNodeHosting:
             else:
                 directory_id = self._assigned_directory_id(entry.image)
                 new_logs.append(NewLog(tp, entry.topic.topic_id, configs[tp.topic], directory_id))
-        if not new_logs:
-            return
-        result = await run_io(self._logs.plan_creation(new_logs).run)
-        for tp, error in self._logs.finish_creation(result).items():
-            if isinstance(error, StorageFailure) and error.is_transient:
-                self._postponed[tp] = entries[tp]
-        for failure in result.dir_failures.values():
-            self._partitions.handle_storage_failure(failure)
+        for start in range(0, len(new_logs), LOGS_PER_CREATION):
+            result = await run_io(self._logs.plan_creation(new_logs[start : start + LOGS_PER_CREATION]).run)
+            for tp, error in self._logs.finish_creation(result).items():
+                if isinstance(error, StorageFailure) and error.is_transient:
+                    self._postponed[tp] = entries[tp]
+            for failure in result.dir_failures.values():
+                self._partitions.handle_storage_failure(failure)
 
     async def _retry_recovery(self, tp: TopicPartition, run_io: RunInExecutor) -> None:
         for recovery in self._logs.plan_recovery(tp):
@@ -170,6 +172,8 @@ class SingleNodeHosting:
             self._logs.finish_recovery(recovery, loaded)
             if isinstance(loaded.failure, StorageFailure):
                 self._partitions.handle_storage_failure(loaded.failure)
+            elif loaded.failure is not None:
+                logger.error("cannot recover a log partition=%s reason=%s", tp, loaded.failure)
 
     def _assigned_directory_id(self, partition_image: PartitionImage) -> bytes:
         """Return the directory id that the metadata assigns to this broker's replica."""

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import os
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -19,7 +20,10 @@ from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
 
+A = TypeVar("A")
 T = TypeVar("T")
+
+LOOP_CALL_TIMEOUT_S = 60
 
 IO_THREADS_PER_DIR = 4
 """Enough for a flush, a checkpoint write and two uncached reads in parallel. More would only queue at the disk."""
@@ -34,6 +38,25 @@ GIL_SWITCH_INTERVAL_S = 0.0005
 def set_gil_switch_interval() -> None:
     """Lower the GIL switch interval from the default 5 ms to reduce event loop latency."""
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+
+
+def bind_to_event_loop(function: Callable[[A], T]) -> Callable[[A], T]:
+    """Return a function with which a worker can call `function` on the running event loop, and wait for its result.
+
+    It is for the rare plan that cannot be computed without changing the event loop's state. The returned function
+    raises TimeoutError if the event loop has stopped.
+    """
+    loop, loop_thread = asyncio.get_running_loop(), threading.get_ident()
+
+    async def call_on_loop(argument: A) -> T:
+        return function(argument)
+
+    def call(argument: A) -> T:
+        if threading.get_ident() == loop_thread:
+            return function(argument)
+        return asyncio.run_coroutine_threadsafe(call_on_loop(argument), loop).result(LOOP_CALL_TIMEOUT_S)
+
+    return call
 
 
 class RunInExecutor(Protocol):

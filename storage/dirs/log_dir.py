@@ -370,6 +370,8 @@ class LogDir:
         self.ensure_present()  # If the disk was unmounted, the checkpoint must not be written to the empty mount point.
         with self._checkpoint_lock:
             snapshot = {tp: offset for tp, offset in snapshot.items() if not is_removed(tp)}
+            if not self.is_online:  # its logs count as removed, but their offsets are needed after a restart
+                return False
             self._stored_checkpoints[name] = self._stored_checkpoints.get(name, {}) | snapshot
             self._write_or_raise_storage_failure(lambda: write_offsets(self._fs, path, snapshot))
             self._last_checkpoints[name] = self._stored_checkpoints[name] = snapshot

@@ -725,19 +725,18 @@ class LogManager:
         """Return a write of the offset checkpoint file `name` that can run in another thread."""
         return OffsetCheckpoint(self._registry, log_dir, name)
 
-    def write_checkpoints(self, *names: str, only: LogDir | None = None) -> None:
-        """Write offset checkpoint files in the calling thread.
+    def write_checkpoints(self, *names: str) -> None:
+        """Write offset checkpoint files of all online directories in the calling thread.
 
         Args:
             *names: The file names.
-            only: The directory to write, or None for all that are online.
 
         Raises:
             StorageFailure: The first failure, after the other directories have been written. The caller must take its
                 directory offline.
         """
         failures = []
-        for log_dir in list(self.online_dirs()) if only is None else [only]:
+        for log_dir in self.online_dirs():
             try:
                 for name in names:
                     checkpoint = self.plan_checkpoint(log_dir, name)
@@ -804,12 +803,12 @@ class LogManager:
         for closer in self.begin_closing():
             closer.run_worker()
             try:
-                self.finish_closing(closer, broker_epoch=broker_epoch)
+                self.plan_final_checkpoints(closer, broker_epoch=broker_epoch)()
             except StorageFailure as failure:
                 self.handle_log_dir_failure(closer.log_dir, failure)
 
     def begin_closing(self) -> list[LogDirCloser]:
-        """Return one closer per online directory. Run them in any threads, then call `finish_closing`."""
+        """Return one closer per online directory. Run them in any threads, then `plan_final_checkpoints`."""
         self.open_files.disable_eviction()
         self.page_cache.close()
         for log_dir in self.dirs:
@@ -817,24 +816,31 @@ class LogManager:
                 log_dir.release()
         return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
 
-    def finish_closing(self, closer: LogDirCloser, *, broker_epoch: int = -1) -> None:
-        """Write a directory's checkpoints, then its clean shutdown file, and release its lock.
-
-        Blocking; may run in any thread while the registry does not change.
+    def plan_final_checkpoints(self, closer: LogDirCloser, *, broker_epoch: int = -1) -> Callable[[], None]:
+        """Plan the last step of closing a directory: its checkpoints, its clean shutdown file and releasing its lock.
 
         Args:
-            closer: The finished closer of the directory. If it has failed, no clean shutdown file is written.
+            closer: The finished closer of the directory.
             broker_epoch: Epoch for the clean shutdown file, or -1 if unknown.
 
-        Raises:
-            StorageFailure: The caller must take the directory offline, which also releases its lock.
+        Returns:
+            A blocking function that may run in any thread. If it raises StorageFailure, which it does if the closer has
+            failed, the caller must take the directory offline. That also releases the lock.
         """
-        if closer.failure is not None:
-            raise closer.failure
-        log_dir = closer.log_dir
-        self.write_checkpoints(RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, only=log_dir)
-        log_dir.mark_clean_shutdown(broker_epoch)
-        log_dir.release()
+        names = RECOVERY_POINT_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT
+        checkpoints = [self.plan_checkpoint(closer.log_dir, name) for name in names]
+        for checkpoint in checkpoints:
+            list(checkpoint.read_offsets())
+
+        def run() -> None:
+            if closer.failure is not None:
+                raise closer.failure
+            for checkpoint in checkpoints:
+                checkpoint.write()
+            closer.log_dir.mark_clean_shutdown(broker_epoch)
+            closer.log_dir.release()
+
+        return run
 
     def release_locks(self) -> None:
         """Unlock all log directories. No log may be open."""

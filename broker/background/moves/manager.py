@@ -52,7 +52,6 @@ MAX_CONCURRENT_SWAPS = 8
 Concurrent swaps share their fsyncs of the metadata log and the log directories, but a higher limit would pause each
 partition's appends for longer.
 """
-"""Minimum interval between log messages for the same error."""
 
 T = TypeVar("T")
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
+from odradek.broker.runtime.executors import bind_to_event_loop
+
 R = TypeVar("R")
 
 MAX_RECORDS_PER_OPERATION = 10_000
@@ -24,10 +26,13 @@ def unlimited_quota(partitions: int) -> bool:
 
 
 class MutationCharges:
-    """Charges an operation's mutations to a quota only once, however often the operation is planned."""
+    """Charges an operation's mutations to a quota only once, however often the operation is planned.
+
+    A large operation is planned in an executor, but the quota is always charged on the event loop.
+    """
 
     def __init__(self, charge_quota: ChargeMutationQuota) -> None:
-        self._charge_quota = charge_quota
+        self._charge_quota = charge_quota if charge_quota is unlimited_quota else bind_to_event_loop(charge_quota)
         self._charged = 0
         self._planned = 0
 

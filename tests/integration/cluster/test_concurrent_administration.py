@@ -39,7 +39,9 @@ def change_retention(client: RawClient, number: int) -> None:
 
 @pytest.mark.timeout(300 + 2 * PHASE_S)
 def test_brokers_survive_topic_creation_during_config_changes(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory()
+    cluster = cluster_factory(size=2, start=False)
+    cluster.add(environment={"ODRADEK_PURE": "1"}, start=False)  # so that the ownership check sees every class
+    cluster.start()
     cluster.create_topic("large", 900)
     with cluster.connect_to_leader("large") as client:
         client.append("large", batches.from_values(b"kept", timestamp=time.time_ns() // 10**6))

@@ -21,9 +21,10 @@ HANDED_OVER = {
     "BatchUpload",
     "DirectWrite",
     "FlushPlan",
-    "LatenessScan",
+    "MutationCharges",
     "PendingBatchSearch",
     "RecordTimestampLookup",
+    "ScramClient",
     "SegmentCheck",
     "SegmentDeletion",
     "SegmentHydration",
@@ -36,6 +37,7 @@ HANDED_OVER = {
     "_StagedFile",
     # Created by a worker, but without a constructor in which the check could see that.
     "TlsContext",
+    "_CheckedObject",
     "_SameSchemeRedirectHandler",
 }
 """Classes, with their subclasses, or single attributes that belong to one worker at a time."""
@@ -64,8 +66,12 @@ THREAD_SAFE = {
 """Classes, with their subclasses, or single attributes that are designed for several threads."""
 
 _STORAGE = "odradek.storage."
-_ONE_LOG = tuple(f"{_STORAGE}{name}." for name in ("delivery", "limits", "log", "producers", "segment", "stats"))
 _SEGMENT_FILES = tuple(f"{_STORAGE}segment.{name}." for name in ("damage", "indexes", "log_file", "recovery", "scan"))
+_ONE_SEGMENT = (*_SEGMENT_FILES, f"{_STORAGE}segment.segment.", f"{_STORAGE}segment.txn_index.")
+_ONE_LOG = (
+    *_ONE_SEGMENT,
+    *(f"{_STORAGE}{name}." for name in ("delivery", "limits", "log", "producers", "segment.local_log", "stats")),
+)
 
 EXCLUSIVE_ACCESS = {
     # Startup and shutdown, while the event loop serves only health checks and progress.
@@ -74,8 +80,7 @@ EXCLUSIVE_ACCESS = {
     "LogDirLoader.discover_logs": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
     "LogDirLoader.mark_in_use": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
     "LogDirLoader.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}stats.LoadProgress"),
-    "LogDirCloser.run_worker": (f"{_STORAGE}dirs.loader.", *_ONE_LOG),
-    "LogManager.finish_closing": (f"{_STORAGE}log.",),
+    "LogDirCloser.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}segment.", *_ONE_LOG),
     # A future log, between `FutureLog.begin_step` and `end_step`.
     "_run_step": _ONE_LOG,
     # Plans that open their own files, or write a segment that is not in a log yet.
@@ -84,10 +89,12 @@ EXCLUSIVE_ACCESS = {
     "FileUpload.open": _SEGMENT_FILES,
     "BatchUpload.read": _SEGMENT_FILES,
     "RangeUpload.locate": _SEGMENT_FILES,
-    "SegmentHydration.add_chunk": (f"{_STORAGE}segment.",),
-    "SegmentHydration.add_index": (f"{_STORAGE}segment.",),
-    "SegmentHydration.discard": (f"{_STORAGE}segment.",),
-    "SegmentHydration.finish": (f"{_STORAGE}segment.",),
+    "SegmentHydration.add_chunk": _ONE_SEGMENT,
+    "SegmentHydration.add_index": _ONE_SEGMENT,
+    "SegmentHydration.discard": _ONE_SEGMENT,
+    "SegmentHydration.finish": _ONE_SEGMENT,
+    # It has a histogram of its own.
+    "LatenessScan.run": ("odradek.broker.runtime.instruments.Histogram",),
     # Guarded by a lock.
     "FsyncMetrics.run": ("odradek.broker.runtime.instruments.Histogram",),
     # Counts with single increments and decrements.

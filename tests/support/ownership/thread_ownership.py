@@ -9,7 +9,8 @@ checked without being declared, and the product code contains no part of the che
 - Compiled code assigns attributes directly. A worker may therefore not call any method of a compiled class that holds
   broker state. With ODRADEK_PURE=1, all classes are interpreted.
 
-Reads are not checked. This module imports little, because every process of a test loads it.
+The check does not see reads, nested containers, containers that were not empty when they were assigned, changes through
+`heapq`, or asyncio's own objects. This module imports little, because every process of a test loads it.
 """
 
 import sys

@@ -13,7 +13,7 @@ from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import LogClosed, StorageFailure
-from odradek.storage.segment.names import CLEANER_CHECKPOINT, RECOVERY_POINT_CHECKPOINT
+from odradek.storage.segment.names import CLEANER_CHECKPOINT
 from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import append, batch, purge_deleted_logs, read_all
 from tests.support.sim.moves import begin_move, catch_up, copy_all, swap
@@ -293,16 +293,3 @@ def test_future_log_of_a_partition_that_was_deleted_during_its_creation_is_delet
         manager.finish_future_log(creation, log)
     purge_deleted_logs(manager, 1 << 60)
     assert (dict(manager.future_logs), subdirectories(tmp_path / "b")) == ({}, [])
-
-
-def test_delayed_checkpoint_does_not_give_a_recreated_log_the_offsets_of_the_deleted_one(manager, tmp_path):
-    manager.logs[TP].flush()
-    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
-    append(manager.logs[TP])
-    manager.logs[TP].flush()
-    checkpoint = manager.plan_checkpoint(manager.dirs[0], RECOVERY_POINT_CHECKPOINT)
-    list(checkpoint.read_offsets())
-    manager.delete(TP)
-    manager.create(TP, TOPIC_ID[::-1], CONFIG)
-    checkpoint.write()
-    assert manager.dirs[0].read_checkpoint(RECOVERY_POINT_CHECKPOINT) == {}

@@ -176,5 +176,5 @@ def test_eviction_is_disabled_during_shutdown(fs, clock, rng, tmp_path):
     for task in closing:
         task.run_worker()
     for closer in closing:
-        manager.finish_closing(closer)
+        manager.plan_final_checkpoints(closer)()
     assert (len(manager.open_files), (tmp_path / ".kafka_cleanshutdown").exists()) == (0, True)

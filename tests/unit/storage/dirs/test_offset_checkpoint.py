@@ -1,0 +1,43 @@
+"""A checkpoint is planned before it is written, and the logs may change in between."""
+
+import pytest
+
+from odradek.config.views import LogConfig
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.errors import StorageFailure
+from odradek.storage.segment.names import RECOVERY_POINT_CHECKPOINT
+from tests.support.sim.logs import TP, append
+
+
+@pytest.fixture
+def manager(fs, clock, rng, tmp_path):
+    """A log whose checkpointed recovery point is 1, and whose current one is 2."""
+    manager = LogManager(fs, clock, rng, [str(tmp_path)])
+    manager.open_dirs(1)
+    manager.load_all(lambda tp: LogConfig())
+    log = manager.create(TP, b"a" * 16, LogConfig())
+    for _ in range(2):
+        manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
+        append(log)
+        log.flush()
+    yield manager
+    manager.close(clean=False)
+
+
+def test_recreated_log_does_not_get_the_offsets_of_the_deleted_one(manager):
+    checkpoint = manager.plan_checkpoint(manager.dirs[0], RECOVERY_POINT_CHECKPOINT)
+    list(checkpoint.read_offsets())
+    manager.delete(TP)
+    manager.create(TP, b"b" * 16, LogConfig())
+    checkpoint.write()
+    assert manager.dirs[0].read_checkpoint(RECOVERY_POINT_CHECKPOINT) == {}
+
+
+def test_directory_that_fails_during_the_write_keeps_its_offsets(manager, monkeypatch):
+    def fail(log_dir):
+        manager.handle_log_dir_failure(log_dir, StorageFailure("I/O error", log_dir.path))
+
+    monkeypatch.setattr(LogDir, "ensure_present", fail)
+    manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
+    assert manager.dirs[0].read_checkpoint(RECOVERY_POINT_CHECKPOINT) == {TP: 1}
