@@ -175,10 +175,11 @@ def test_controller_mutation_quota_rejects_new_versions_and_throttles_old(
         assert other.topic("d").error_code == 3
         throttle_ms, codes, message = create(client, 5, "e")
         assert codes == [0] and message is None and throttle_ms > 4_000
-        # A large request is planned in an executor.
-        assert create(client, 6, "large", partitions=201)[1] == [89]
         set_quota(other, {"client-id": CLIENT}, controller_mutation_rate=None)
         assert create(other, 6, "f") == (0, [0], None)
+        # A request of this size is planned in an executor.
+        set_quota(other, {"client-id": "raw"}, controller_mutation_rate=1)
+        assert create(other, 6, "g", "h", partitions=101)[1] == [0, 89]
 
 
 def test_request_percentage_quota(broker_factory: BrokerFactory) -> None:

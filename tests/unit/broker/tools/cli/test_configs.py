@@ -77,6 +77,6 @@ def test_invalid_arguments_are_rejected_before_connecting(arguments, reason):
 @pytest.mark.parametrize(("name", "target"), [("0", 0), ("2", 2), ("", 1)])
 def test_alter_targets_named_broker_or_controller(name, target):
     client = Mock(find_controller=lambda: 1)
-    client.request_with_retries.return_value.responses = [Mock(error_code=0)]
+    client.request_results.return_value = [Mock(error_code=0)]
     alter(client, [ConfigEntity(BROKERS, name)], {"a": "1"}, [])
-    assert client.request_with_retries.call_args.kwargs["broker"] == target
+    assert client.request_results.call_args.kwargs["broker"] == target
