@@ -62,9 +62,11 @@ RECOVERY_CHECKPOINT, LOG_START_CHECKPOINT, HIGH_WATERMARK_CHECKPOINT, CLEANER_CH
 )
 
 
-def start_broker(broker_factory: BrokerFactory, *directories: Path, **properties: str) -> BrokerProcess:
+def start_broker(broker_factory: BrokerFactory, *directories: Path, is_pure: bool = False) -> BrokerProcess:
+    """Start a broker. With pure Python, the ownership check sees every class."""
     reference = REFERENCE_PROPERTIES if is_reference_run() else {}
-    return broker_factory({**PROPERTIES, **reference, **log_dirs(*directories), **properties})
+    environment = {"ODRADEK_PURE": "1"} if is_pure else {}
+    return broker_factory({**PROPERTIES, **reference, **log_dirs(*directories)}, environment=environment)
 
 
 def fill(client: RawClient, topic: str, partition: int, mebibytes: int) -> None:
@@ -154,7 +156,7 @@ def _roll(client: RawClient, topic: str, after: int) -> None:
 
 def test_compaction_continues_after_move(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     a, b = new_directories(tmp_path, 2)
-    broker = start_broker(broker_factory, a, b)
+    broker = start_broker(broker_factory, a, b, is_pure=True)
     newest_values: dict[bytes, bytes] = {}
 
     def write(client: RawClient, round_number: int) -> None:
@@ -204,7 +206,7 @@ def test_compaction_continues_after_move(broker_factory: BrokerFactory, tmp_path
 
 def test_retention_and_delete_records_work_during_and_after_move(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     a, b = new_directories(tmp_path, 2)
-    broker = start_broker(broker_factory, a, b)
+    broker = start_broker(broker_factory, a, b, is_pure=True)
     with RawClient(address(broker)) as client:
         create_in(client, "r", a, segment_bytes=str(MIB))
         keep_directory_non_empty(client, a)
