@@ -51,7 +51,11 @@ class Client:
         config = {"group_id": topic, "auto_offset_reset": "earliest", "fetch_max_wait_ms": 100}
         with self._library.consumer(login.bootstrap, **self._library.login_config(login), **config) as consumer:
             consumer.subscribe(topic)
-            return [record.value.decode() for record in consumer.read(count)]  # closing commits them
+            values = [record.value.decode() for record in consumer.read(count)]
+            # The others commit when they close. aiokafka would hang there if it has just lost its coordinator.
+            if self.name in ("kafka-python", "aiokafka"):
+                consumer.commit()
+        return values
 
 
 @pytest.fixture(

@@ -112,6 +112,9 @@ class KafkaPythonConsumer(Consumer):
         found = self.find_time(topic, partition, timestamp_ms)
         return found and found.offset
 
+    def commit(self) -> None:
+        self._call(self._consumer.commit)
+
     def is_assigned(self) -> bool:
         return bool(self._call(self._consumer.assignment))
 
