@@ -1,1 +1,1 @@
-"""Group and transaction coordinators: state machines persisted in internal topics."""
+"""Group, transaction and share coordinators: state machines persisted in internal topics."""

@@ -1,1 +1,1 @@
-"""Command-line tools, the client they use, and offline inspection of log directories."""
+"""The command line, and the offline tools that inspect, repair, restore and migrate log directories."""
