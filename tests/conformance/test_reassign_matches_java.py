@@ -102,7 +102,14 @@ def test_output_matches_java_tool(broker_factory: BrokerFactory, tool_host: Tool
             lambda tool: tool.run("--cancel", dir_b, "--preserve-throttles")
         )
         assert_same_output(lambda tool: tool.run("--execute", dir_b))
-        assert_same_output(lambda tool: tool.run("--cancel", dir_a))  # removes the throttle and cancels the move
+        assert_same_output(lambda tool: tool.run("--cancel", dir_a, "--preserve-throttles"))
+
+        def start_and_cancel(tool: ReassignTool) -> CommandResult:
+            """Cancelling removes the broker's throttle, so the other tool's move must not be running."""
+            tool.run("--execute", dir_b, *THROTTLE_ARGS)
+            return tool.run("--cancel", dir_a)
+
+        assert "Clearing broker-level throttles" in assert_same_output(start_and_cancel)
         assert_same_output(lambda tool: tool.run("--execute", None))
         assert_same_output(lambda tool: tool.run("--execute", dir_b))
         for tool in (java, ours):
