@@ -229,6 +229,11 @@ class MetadataLog:
         return self._voter
 
     @property
+    def partition_log(self) -> PartitionLog:
+        """The underlying log, which callers must not modify."""
+        return self._log
+
+    @property
     def end_offset(self) -> int:
         """The offset of the next record."""
         return self._log.log_end_offset

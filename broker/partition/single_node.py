@@ -26,6 +26,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import collect
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.checkpoints.metadata_files import is_same_topic_id
 from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import InconsistentTopicId, StorageError, StorageFailure
@@ -336,8 +337,8 @@ class SingleNodeHosting:
         self._logs.reconcile_future_logs(is_in_metadata, assigned_directory)
 
     def _restore_topic_id(self, log: PartitionLog, topic_id: bytes) -> bool:
-        """Correct a damaged `partition.metadata`. IDs are random, so an almost equal one is not another topic's."""
-        if sum(stored != expected for stored, expected in zip(log.topic_id or b"", topic_id, strict=True)) > 4:
+        """Correct a damaged `partition.metadata`, or return False if the log belongs to another topic."""
+        if not is_same_topic_id(log.topic_id or b"", topic_id):
             return False
         logger.error("restoring damaged topic id partition=%s dir=%s", log.tp, log.path)
         try:

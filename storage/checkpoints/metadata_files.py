@@ -71,6 +71,11 @@ def holds_log(fs: FileSystem, path: str) -> bool:
     )
 
 
+def is_same_topic_id(stored: bytes, expected: bytes) -> bool:
+    """Return whether `stored` is `expected`, possibly damaged. IDs are random, so a similar one is no other topic's."""
+    return sum(map(int.__ne__, stored, expected)) <= 4
+
+
 def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
     """Read the `partition.metadata` file in `directory`.
 

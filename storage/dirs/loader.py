@@ -263,6 +263,18 @@ class LogDirLoader:
 
     # --- loading ---
 
+    def load_parameters(self, tp: TopicPartition, *, is_future: bool) -> LoadParameters:
+        """Return what `discover_logs` has found about the current or future log of `tp`."""
+        return LoadParameters(
+            self.recovery_points.get(tp, 0),
+            self.log_start_offsets.get(tp, 0),
+            self.high_watermarks.get(tp, 0),
+            self.had_clean_shutdown,
+            is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in self.log_dir.unreadable_checkpoints,
+            # The checkpoint of a future log is still in the directory of its source.
+            cleaner_offset=self.cleaner_offsets.get(tp, 0 if is_future else None),
+        )
+
     def run_worker(self, progress: LoadProgress) -> None:
         """Load logs until the queue is empty. Blocking; may run in several threads concurrently.
 
@@ -370,29 +382,20 @@ class LogFactory:
         self.file_deletion_queue = FileDeletionQueue()
 
     def load(
-        self, log_to_load: LogToLoad, config: LogConfig, loader: LogDirLoader, progress: LoadProgress
+        self, log_to_load: LogToLoad, config: LogConfig, parameters: LoadParameters, progress: LoadProgress
     ) -> PartitionLog:
         """Open and recover a log found at startup.
 
         Args:
             log_to_load: The partition directory.
             config: The topic's config.
-            loader: Provides the checkpoints of the log directory, and whether it was shut down cleanly.
+            parameters: The result of `LogDirLoader.load_parameters`.
             progress: Receives the recovery counters.
 
         Raises:
             StorageFailure: A file operation failed.
             CorruptRecord: The log is damaged and cannot be recovered.
         """
-        parameters = LoadParameters(
-            loader.recovery_points.get(log_to_load.tp, 0),
-            loader.log_start_offsets.get(log_to_load.tp, 0),
-            loader.high_watermarks.get(log_to_load.tp, 0),
-            loader.had_clean_shutdown,
-            is_recovery_point_lost=RECOVERY_POINT_CHECKPOINT in loader.log_dir.unreadable_checkpoints,
-            # The checkpoint of a future log is still in the directory of its source.
-            cleaner_offset=loader.cleaner_offsets.get(log_to_load.tp, 0 if log_to_load.is_future else None),
-        )
         log = self._open(log_to_load.path, log_to_load.tp, config, parameters, progress=progress)
         if log_to_load.is_future:
             # The data above the recovery point may have gaps, so the resumed move must copy it again. This is needed

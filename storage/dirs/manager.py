@@ -263,7 +263,8 @@ class LogManager:
         """
 
         def open_log(log_to_load: LogToLoad, loader: LogDirLoader, progress: LoadProgress) -> PartitionLog:
-            return self._log_factory.load(log_to_load, config_for(log_to_load.tp), loader, progress)
+            parameters = loader.load_parameters(log_to_load.tp, is_future=log_to_load.is_future)
+            return self._log_factory.load(log_to_load, config_for(log_to_load.tp), parameters, progress)
 
         self.loaders = [LogDirLoader(self._fs, log_dir, open_log) for log_dir in self.online_dirs()]
         return self.loaders

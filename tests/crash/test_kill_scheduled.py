@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.storage.env.posix import PosixFileSystem
 from tests.crash.random_kills import KillSchedule, connect
 from tests.crash.scheduled_workloads import (

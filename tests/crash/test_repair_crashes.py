@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
 from odradek.broker.tools.repair.repairer import LogDirRepairer
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import CompressionType

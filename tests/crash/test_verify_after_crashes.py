@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.tools.offline.verify.findings import Finding
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.broker.tools.verify.findings import Finding
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.names import CLEAN_SHUTDOWN_FILE
 from tests.support.sim import log_cleaning, log_moves, log_restarts, log_runner, log_steps

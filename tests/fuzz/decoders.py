@@ -22,7 +22,7 @@ from odradek.broker.tools.offline.dump.decoders import (
     share_state_record_types,
     transaction_record_types,
 )
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes

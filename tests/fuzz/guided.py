@@ -30,7 +30,7 @@ _MODULES = {
     ),
     "remote": ("storage.remote", "stored.framing", "tiered.plan"),
     "sasl": ("security.sasl", "security.mechanisms", "security.scram", "security.oauth", "protocol.headers"),
-    "partition": ("storage.segment", "storage.log", "storage.producers", "offline.verify"),
+    "partition": ("storage.segment", "storage.log", "storage.producers", "tools.verify"),
 }
 
 

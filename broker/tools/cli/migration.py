@@ -60,8 +60,8 @@ def _migrate(action: str, resolver: ConfigResolver) -> tuple[str, dict[str, obje
     from odradek.broker.tools.migration.exporter import ClusterExport
     from odradek.broker.tools.migration.importer import ClusterImport
     from odradek.broker.tools.migration.session import MigrationError, activate
-    from odradek.broker.tools.offline.verify.verifier import VerificationError
     from odradek.broker.tools.tiered.plan import RestoreError
+    from odradek.broker.tools.verify.verifier import VerificationError
     from odradek.config.errors import InvalidConfig
     from odradek.storage.env.posix import PosixFileSystem
     from odradek.storage.errors import StorageError

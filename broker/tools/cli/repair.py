@@ -11,11 +11,11 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.cli.verify import warn_about_missing_topics
+from odradek.broker.tools.cli.verify import load_optional_config, warn_about_missing_topics
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.broker.tools.repair.plan import Change, RepairError
 from odradek.broker.tools.repair.repairer import LogDirRepairer, lock_log_dirs
+from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.storage.errors import StorageError
 
 DESCRIPTION = (
@@ -43,13 +43,15 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--jobs", type=int, default=usable_cpu_count(), help="number of worker processes (default: number of CPUs)"
     )
+    parser.add_argument("--config", metavar="FILE", help="broker properties file, for the flush and cleanup policies")
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     options = parser.parse_args(arguments)
-    fs = SizeLimitedFileSystem()
+    fs, config = SizeLimitedFileSystem(), load_optional_config(options.config)
     paths = list(dict.fromkeys(map(os.path.abspath, options.directories)))
 
     def verify(topics: Sequence[str]) -> tuple[LogDirVerifier, VerificationReport]:
-        verifier = LogDirVerifier(fs, paths, topics=topics, jobs=options.jobs, force=True)  # the locks are ours
+        # `force`, because this process holds the locks.
+        verifier = LogDirVerifier(fs, paths, config=config, topics=topics, jobs=options.jobs, force=True)
         with ProgressBar("verifying", verifier.size_bytes) as progress:
             return verifier, verifier.run(progress.advance)
 

@@ -13,18 +13,21 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from odradek._platform import usable_cpu_count
+from odradek.broker.tools.cli.broker_options import resolve_broker_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
+from odradek.config.resolver import ConfigResolver
 from odradek.storage.errors import RemoteStorageError
 
 DESCRIPTION = (
     "Check the log directories of a stopped broker, or a copy of them, for corrupt or inconsistent batches, records, "
-    "indexes, snapshots and checkpoints. No files are modified. Pass all of a broker's log directories to enable "
+    "indexes, snapshots and checkpoints. Each finding states what the next startup does about it, according to a dry "
+    "run of the broker's recovery. No files are modified. Pass all of a broker's log directories to enable "
     "cross-directory checks, or a partition directory to check only that partition. Each finding has the severity "
     "'error' (corrupt or inconsistent data) or 'info' (harmless, e.g. a partial write that the next startup "
     "repairs). Exit status: 0 if there are no errors, 1 if there are errors, 2 on a usage error, if a directory is "
@@ -51,7 +54,11 @@ def run(arguments: Sequence[str]) -> int:
         action="store_true",
         help="check directories that are in use by a broker; writes in progress may be reported as corruption",
     )
-    parser.add_argument("--config", metavar="FILE", help="broker properties file that names the object store")
+    parser.add_argument(
+        "--config",
+        metavar="FILE",
+        help="broker properties file, for the object store and the flush and cleanup policies",
+    )
     parser.add_argument(
         "--object-store-url",
         metavar="URL",
@@ -65,6 +72,7 @@ def run(arguments: Sequence[str]) -> int:
         verifier = LogDirVerifier(
             SizeLimitedFileSystem(),
             options.directories,
+            config=load_optional_config(options.config),
             topics=options.topic,
             jobs=options.jobs,
             force=options.force,
@@ -79,6 +87,17 @@ def run(arguments: Sequence[str]) -> int:
     return EXIT_ERRORS_FOUND if report.error_count else 0
 
 
+def load_optional_config(path: str | None) -> ConfigResolver | None:
+    """Return the broker config from a file and the environment, or None if there is only an invalid environment."""
+    options = Namespace(properties=path, override=[], defaults=None)
+    try:
+        return resolve_broker_config(options, error_status=EXIT_CANNOT_VERIFY, print_warnings=False)
+    except CommandError:
+        if path:
+            raise
+        return None
+
+
 def _verify_object_store(options: Namespace, report: VerificationReport) -> dict[str, int]:
     """Add the findings in the object store to `report`, and return the statistics, or none if it was not checked."""
     tier, is_requested = report.remote_tier, options.object_store_url or options.download
@@ -86,8 +105,6 @@ def _verify_object_store(options: Namespace, report: VerificationReport) -> dict
         return {}
     # Imported here, because most brokers have no remote tier.
     import asyncio
-
-    from odradek.broker.tools.cli.broker_options import resolve_broker_config
 
     overrides = [f"{_URL_KEY}={options.object_store_url}", f"{_ENABLE_KEY}=true"] if options.object_store_url else []
     config_options = Namespace(properties=options.config, override=overrides, defaults=None)

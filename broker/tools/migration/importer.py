@@ -39,10 +39,10 @@ from odradek.broker.tools.migration.session import (
     single_node_config,
 )
 from odradek.broker.tools.migration.source import SourceLog, SourceNode
-from odradek.broker.tools.offline.verify.catalog import RemoteTier
-from odradek.broker.tools.offline.verify.findings import FindingCollector
 from odradek.broker.tools.tiered.inventory import Progress
 from odradek.broker.tools.tiered.verify import ObjectStoreVerifier
+from odradek.broker.tools.verify.catalog import RemoteTier
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import SystemClock

@@ -18,12 +18,11 @@ from odradek.broker.metadata.log import replay_as_sole_voter
 from odradek.broker.metadata.takeover import check_can_serve_alone
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, MigrationError
-from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
-from odradek.broker.tools.offline.verify.catalog import RemoteTier
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
-from odradek.broker.tools.repair.log import list_files
+from odradek.broker.tools.offline.readers import SizeLimitedFileSystem, list_files
 from odradek.broker.tools.tiered.directories import TargetDirs
 from odradek.broker.tools.tiered.inventory import Progress
+from odradek.broker.tools.verify.catalog import RemoteTier
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.builders import build_broker_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import LogConfig
@@ -138,6 +137,7 @@ class SourceNode:
 
     def __init__(self, fs: FileSystem, resolver: ConfigResolver) -> None:
         self._fs = fs
+        self._resolver = resolver
         self._config = build_broker_config(resolver)
         self._dynamic_config = DynamicBrokerConfig(resolver, self._config.node_id)
         self.dirs = TargetDirs(fs, self._config)
@@ -156,7 +156,9 @@ class SourceNode:
     def read(self) -> None:
         """Read the metadata, or raise MigrationError, MetadataError or VerificationError."""
         paths = [log_dir.path for log_dir in self.dirs.all]
-        self._verifier = LogDirVerifier(SizeLimitedFileSystem(), paths, jobs=usable_cpu_count(), force=True)
+        self._verifier = LogDirVerifier(
+            SizeLimitedFileSystem(), paths, config=self._resolver, jobs=usable_cpu_count(), force=True
+        )
         metadata_path, digest = metadata_log_path(self.dirs.metadata_dir), hashlib.sha256()
         if not self._fs.is_dir(metadata_path):
             raise MigrationError(f"{metadata_path} does not exist; pass the config of the single node")

@@ -1,4 +1,4 @@
-"""Read-only tools for the files of a stopped broker: `dump` prints them and `verify` checks them.
+"""Reads the files of a stopped broker for the other tools, and prints them for `odradek dump-log`.
 
 This package depends only on `storage` and `protocol`, not on the rest of the broker.
 """

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator, Set
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import READ_BUFFER_BYTES, FileBatch
-from odradek.broker.tools.offline.verify.context import LogCheckContext, LogContentType
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.records import RecordChecker
+from odradek.broker.tools.offline.readers import FileBatch, list_files, open_segment
 from odradek.broker.tools.repair.plan import Change, RepairError, save_original
+from odradek.broker.tools.verify.context import LogCheckContext, LogContentType
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.records import RecordChecker
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import CODEC_MASK, MAGIC_V2, BatchHeader, parse_header, patch_offset_and_epoch
 from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
@@ -34,7 +34,7 @@ from odradek.storage.checkpoints.checkpoint_file import (
     replace_file,
     write_leader_epochs,
 )
-from odradek.storage.checkpoints.flush_state import parse_roll_markers
+from odradek.storage.checkpoints.flush_state import parse_roll_markers, read_flushed_offset
 from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.fs import DirEntry, FileSystem
 from odradek.storage.errors import CorruptCheckpoint
@@ -68,9 +68,7 @@ class LogRepair:
     Args:
         fs: File system.
         context: The log's directory and expected state.
-        recorded_end_offsets: The offsets up to which the log was flushed, according to different files.
-        high_watermark: The checkpointed high watermark, below which records may have been flushed too.
-        cleaner_offset: The offset up to which the log has been compacted.
+        kept_end_offset: See `LogCheckResult`. Startup's rule decides whether a damaged tail keeps its offsets.
 
     Attributes:
         changes: What `apply` does.
@@ -78,20 +76,13 @@ class LogRepair:
         epoch: The leader epoch of the last batch.
     """
 
-    def __init__(
-        self,
-        fs: FileSystem,
-        context: LogCheckContext,
-        recorded_end_offsets: list[int],
-        *,
-        high_watermark: int,
-        cleaner_offset: int,
-    ) -> None:
+    def __init__(self, fs: FileSystem, context: LogCheckContext, kept_end_offset: int | None = None) -> None:
         self._fs = fs
+        self._kept_end_offset = kept_end_offset
         self.context = context
-        self.recorded_end_offsets = sorted(recorded_end_offsets)
-        self._high_watermark = high_watermark
-        self._cleaner_offset = cleaner_offset
+        self.recorded_end_offsets = _read_recorded_end_offsets(fs, context)
+        self._high_watermark = context.parameters.high_watermark
+        self._cleaner_offset = context.parameters.cleaner_offset or 0
         self._marked_segments = list_marked_segments(fs, context.directory)
         self._roll_markers = parse_roll_markers(entry.name for entry in _list_dir(fs, context.directory))
         self.segments = list_files(fs, context.directory, names.LOG_SUFFIX)
@@ -129,7 +120,7 @@ class LogRepair:
                 self.changes.append(Change("lost", self._new_segment_path(), "all segments are missing", None, offsets))
         for base_offset, next_base_offset in zip(base_offsets, [*base_offsets[1:], None], strict=False):
             path = self.segments[base_offset]
-            self._log = LogFile(self._fs, path, self._fs.file_size(path))
+            self._log = open_segment(self._fs, path)
             with closing(self._log):
                 self._plan_segment(base_offset, next_base_offset, on_progress)
         self.changes.append(Change("rebuilt", self.context.directory, "indexes, producer snapshots and leader epochs"))
@@ -224,7 +215,9 @@ class LogRepair:
 
     def _read_max_epoch(self, end_offset: int | None) -> int:
         """Return the latest checkpointed leader epoch, unless a crash may have left it out of date."""
-        if self.context.had_clean_shutdown or (end_offset is not None and end_offset <= self.context.recovery_point):
+        if self.context.parameters.had_clean_shutdown or (
+            end_offset is not None and end_offset <= self.context.parameters.recovery_point
+        ):
             with suppress(CorruptCheckpoint, IndexError):
                 path = os.path.join(self.context.directory, names.LEADER_EPOCH_CHECKPOINT)
                 return max(read_leader_epochs(self._fs, path)[-1][0], self.epoch)
@@ -234,9 +227,13 @@ class LogRepair:
         """Return an offset above every flushed record, including those in a damaged or missing tail."""
         recorded = self.recorded_end_offsets
         end_offset = max(self.end_offset, recorded[len(recorded) // 2] if recorded else 0)  # outvotes a corrupt file
+        end_offset = max(end_offset, self._kept_end_offset or 0)
         if not self._damage or self._damage[0].reason == UNUSED_SPACE:
             return end_offset
         damage, end_offset = self._damage[0], max(end_offset, self._high_watermark)
+        if self._kept_end_offset is not None:
+            return end_offset
+        # Startup cannot establish the log end offset, so overestimate it.
         is_metadata = self.context.content_type is LogContentType.METADATA  # never compressed
         max_count = damage.size * (1 if is_metadata else _MAX_RECORDS_PER_BYTE)
         if (header := damage.header) is not None:  # a complete batch may have been flushed after the last checkpoint
@@ -246,7 +243,9 @@ class LogRepair:
                 counts = (header.record_count, header.last_offset_delta + 1)
                 return end_offset + max((count for count in counts if 0 < count < max_count), default=max_count)
         is_marked = max(self.segments) in self._marked_segments
-        if end_offset == self.end_offset and (is_marked or (self.context.had_clean_shutdown and not recorded)):
+        if end_offset == self.end_offset and (
+            is_marked or (self.context.parameters.had_clean_shutdown and not recorded)
+        ):
             return end_offset + max_count
         return end_offset
 
@@ -254,7 +253,7 @@ class LogRepair:
         """Keep a batch that has a valid CRC, unless its records are malformed."""
         findings = FindingCollector()
         checker = RecordChecker(self._log.path, self.context.content_type, findings)
-        is_readable = checker.check(FileBatch(position, header, memoryview(data), True)) is not None
+        is_readable = checker.check(FileBatch(position, header, memoryview(data))) is not None
         if not is_readable or (checker.malformed_offsets and self.context.content_type is LogContentType.METADATA):
             reason = findings.to_list()[0].description
             self._damage.append(DamagedRange(position, len(data), self.end_offset, None, reason, header))
@@ -388,8 +387,8 @@ class LogRepair:
         with closing(self._fs.open(path, writable=False)) as file:
             start = 0
             for edit in [*self._edits.get(path, ()), Edit(file.size(), 0, b"")]:
-                for position in range(start, edit.position, READ_BUFFER_BYTES):
-                    yield file.read_at(min(READ_BUFFER_BYTES, edit.position - position), position)
+                for position in range(start, edit.position, WINDOW_BYTES):
+                    yield file.read_at(min(WINDOW_BYTES, edit.position - position), position)
                 yield edit.data
                 start = edit.position + edit.size
 
@@ -450,6 +449,18 @@ class LogRepair:
         fs.sync_dir(self.context.directory)
 
 
+def _read_recorded_end_offsets(fs: FileSystem, context: LogCheckContext) -> list[int]:
+    """Return the offsets up to which the log was flushed according to different files, in ascending order."""
+    parameters = context.parameters
+    if parameters.had_clean_shutdown:
+        snapshot_offset = max(list_files(fs, context.directory, names.SNAPSHOT_SUFFIX), default=0)
+        offsets = [parameters.recovery_point, parameters.high_watermark, snapshot_offset]
+    else:
+        flushed = read_flushed_offset(fs, context.directory)
+        offsets = [max(parameters.recovery_point, 0 if flushed is None else flushed.offset)]
+    return sorted(offset for offset in offsets if offset > 0)
+
+
 def list_marked_segments(fs: FileSystem, directory: str) -> set[int]:
     """Return the base offsets of the segments in which the broker has found damage."""
     return list_damaged(fs, directory) if fs.exists(os.path.join(directory, QUARANTINE_DIR)) else set()
@@ -457,16 +468,6 @@ def list_marked_segments(fs: FileSystem, directory: str) -> set[int]:
 
 def _list_dir(fs: FileSystem, directory: str) -> list[DirEntry]:
     return fs.list_dir(directory) if fs.exists(directory) else []
-
-
-def list_files(fs: FileSystem, directory: str, extension: str) -> dict[int, str]:
-    """Return the paths of a log's files of one type by ascending base offset."""
-    return {
-        file.base_offset: os.path.join(directory, entry.name)
-        for entry in _list_dir(fs, directory)
-        if entry.is_file and (file := names.parse_segment_file(entry.name))
-        if file.extension == extension and not file.suffix
-    }
 
 
 def _build_placeholder(offset_count: int) -> bytearray:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 
 from odradek.broker.metadata.access import acl_record
-from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import METADATA_VERSION, bootstrap_records
@@ -38,17 +37,16 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
-from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS
-from odradek.broker.tools.offline.verify.directory import LogDirContents
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
-from odradek.broker.tools.repair.log import LogRepair, list_files
+from odradek.broker.tools.offline.readers import list_files, open_segment
+from odradek.broker.tools.repair.log import LogRepair
 from odradek.broker.tools.repair.plan import Change, RepairError
+from odradek.broker.tools.verify.context import COMPACTED_TOPICS
+from odradek.broker.tools.verify.directory import LogDirContents
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.metadata import check_metadata_snapshot, salvage_metadata
 from odradek.protocol.stored.cluster import (
-    BeginTransactionRecord,
     ConfigRecord,
     ProducerIdsRecord,
-    RemoveTopicRecord,
     TopicRecord,
 )
 from odradek.protocol.stored.raft import KRaftVersionRecord, LeaderChangeMessage, VotersRecord
@@ -60,7 +58,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION, CatalogReplay
 from odradek.storage.segment.damage import iter_segment
-from odradek.storage.segment.log_file import BatchView, LogFile
+from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.names import (
     CLUSTER_METADATA_TOPIC,
     LEADER_EPOCH_CHECKPOINT,
@@ -117,7 +115,7 @@ def plan_snapshots(
 
 
 def _salvage_snapshot(fs: FileSystem, path: str) -> Iterator[object]:
-    with closing(LogFile(fs, path, fs.file_size(path))) as file:
+    with closing(open_segment(fs, path)) as file:
         for item in iter_segment(file, 0):
             if isinstance(item, BatchView):
                 data = file.read(item.position, item.size)
@@ -127,22 +125,6 @@ def _salvage_snapshot(fs: FileSystem, path: str) -> Iterator[object]:
                 yield from (record for _, messages in iter_metadata_batches(data) for _, record in messages)
 
 
-def _replay(image: MetadataImage, records: Sequence[object]) -> MetadataImage:
-    """Apply records, skipping control records and those that depend on lost ones."""
-    builder = MetadataImageBuilder(image)
-    topic_ids = {name: topic.topic_id for name, topic in image.topics_by_name.items()}
-    for record in records:
-        if isinstance(record, TopicRecord):
-            with suppress(CorruptMetadata, KeyError):  # the deletion of an earlier topic of this name may be lost
-                builder.replay(RemoveTopicRecord(topic_id=topic_ids[record.name]), 0)
-            topic_ids[record.name] = record.topic_id
-        # Without its end, a metadata transaction would hide all later records.
-        with suppress(CorruptMetadata):
-            if not isinstance(record, BeginTransactionRecord):
-                builder.replay(record, 0)
-    return builder.build(end_offset=0, epoch=0, timestamp_ms=0)[0]
-
-
 def _reconstruct(
     fs: FileSystem,
     log: LogRepair,
@@ -150,7 +132,7 @@ def _reconstruct(
     log_dirs: Sequence[LogDirContents],
     catalog: CatalogReplay | None,
 ) -> bytes:
-    image = _replay(MetadataImage(""), records)
+    image = salvage_metadata(MetadataImage(""), records)
     additions: list[object] = [] if METADATA_VERSION in image.features else [*bootstrap_records()]
     additions += _recover_topics(fs, image, log_dirs, log.changes)
     for name, path in _find_tiered_topics(fs, log_dirs, catalog).items():
@@ -164,7 +146,7 @@ def _reconstruct(
     # No record allocates more than one block.
     next_producer_id = max(image.next_producer_id, 0) + log.end_offset * BLOCK_SIZE
     additions.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
-    image = _replay(image, additions)
+    image = salvage_metadata(image, additions)
     voters = [record for record in records if isinstance(record, VotersRecord)]
     versions = [record.k_raft_version for record in records if isinstance(record, KRaftVersionRecord)]
     now_ms = SystemClock().now_ms()

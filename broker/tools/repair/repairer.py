@@ -12,28 +12,31 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
-from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult, LogContentType
-from odradek.broker.tools.offline.verify.directory import LogDirContents
-from odradek.broker.tools.offline.verify.findings import Finding
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier, VerificationReport
-from odradek.broker.tools.repair.log import LogRepair, list_files, list_marked_segments
+from odradek.broker.tools.repair.log import LogRepair, list_marked_segments
 from odradek.broker.tools.repair.metadata import plan_snapshots
 from odradek.broker.tools.repair.plan import Change, RepairError, replace_saving_original
+from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult, LogContentType
+from odradek.broker.tools.verify.directory import LogDirContents
+from odradek.broker.tools.verify.findings import Finding
+from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationReport
 from odradek.storage.checkpoints.checkpoint_file import format_offsets, replace_file
-from odradek.storage.checkpoints.metadata_files import format_partition_metadata, read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import (
+    format_partition_metadata,
+    is_same_topic_id,
+    read_partition_metadata,
+)
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment import names
 from odradek.storage.types import TopicPartition
 
 _UNREPAIRABLE = (
-    *("identity", "duplicate-log", "missing-log", "unreadable"),
+    *("identity", "duplicate-log", "missing-log", "unreadable", "unsupported-cluster"),
     *("producer-sequence", "producer-epoch", "record-timestamps"),  # these batches are intact
     *("remote-catalog", "remote-gap"),
 )
 _REPAIRED_AFTER_CRASH = ("batch-", "segment-", "index-", "timeindex-", "txnindex", "snapshot")
 """Prefixes of the info findings that are repaired too. Startup would drop the intact batches after unflushed damage."""
-_MAX_DAMAGED_ID_BYTES = 2
 
 
 @contextmanager
@@ -119,12 +122,12 @@ class LogDirRepairer:
                 context = self._verifier.build_context(log_dir, log)._replace(may_have_gaps=result.may_have_gaps)
                 try:
                     is_interrupted = os.path.basename(log.path) in interrupted
-                    end_offsets[log.tp] = self._plan_log(log_dir, context, result, found, is_interrupted, on_progress)
+                    end_offsets[log.tp] = self._plan_log(context, result, found, is_interrupted, on_progress)
                 except (RepairError, CorruptMetadata, OSError) as error:
                     self._changes.append(Change("unrepaired", log.path, str(error)))
             for log in self._verifier.lost_logs:
                 if os.path.dirname(log.path) == log_dir.path and not self._report_copies(log.tp, log.path):
-                    repair = self._create_log_repair(log_dir, self._verifier.build_context(log_dir, log))
+                    repair = LogRepair(self._fs, self._verifier.build_context(log_dir, log))
                     repair.plan(on_progress)
                     self.logs.append(repair)
                     self._changes += repair.changes
@@ -137,7 +140,6 @@ class LogDirRepairer:
 
     def _plan_log(
         self,
-        log_dir: LogDirContents,
         context: LogCheckContext,
         result: LogCheckResult,
         findings: list[Finding],
@@ -149,14 +151,15 @@ class LogDirRepairer:
         if "partition-metadata" in kinds:
             kinds.remove("partition-metadata")
             self._plan_topic_id(context)
-        high_watermark = log_dir.checkpoints[names.HIGH_WATERMARK_CHECKPOINT].get(context.tp, 0)
-        is_damaged = result.is_corrupt or context.recovery_point > result.end_offset
-        is_damaged = is_damaged or (not result.segment_count and high_watermark > context.log_start_offset)
+        is_damaged = result.is_corrupt or context.parameters.recovery_point > result.end_offset
+        is_damaged = is_damaged or (
+            not result.segment_count and context.parameters.high_watermark > context.log_start_offset
+        )
         if not (kinds or is_interrupted or is_damaged or list_marked_segments(fs, context.directory)):
             return result.end_offset
         if any(entry.name.endswith(names.SWAP_SUFFIX) for entry in fs.list_dir(context.directory)):
             raise RepairError("a compaction was interrupted; start and stop the broker to complete it")
-        log = self._create_log_repair(log_dir, context)
+        log = LogRepair(self._fs, context, result.kept_end_offset)
         if not log.segments and context.content_type is LogContentType.METADATA:
             name = names.segment_file_name(max(log.recorded_end_offsets, default=0), names.LOG_SUFFIX)
             raise RepairError(f"all segments are missing; restore them, or create an empty file {name}")
@@ -179,20 +182,6 @@ class LogDirRepairer:
             self._changes.append(Change("unrepaired", path, description))
         return bool(copies)
 
-    def _create_log_repair(self, log_dir: LogDirContents, context: LogCheckContext) -> LogRepair:
-        recorded = [max(context.recovery_point, context.flushed_offset)]
-        high_watermark = log_dir.checkpoints[names.HIGH_WATERMARK_CHECKPOINT].get(context.tp, 0)
-        if context.had_clean_shutdown:
-            recorded.append(high_watermark)
-            recorded.append(max(list_files(self._fs, context.directory, names.SNAPSHOT_SUFFIX), default=0))
-        return LogRepair(
-            self._fs,
-            context,
-            [offset for offset in recorded if offset > 0],
-            high_watermark=high_watermark,
-            cleaner_offset=log_dir.checkpoints[names.CLEANER_CHECKPOINT].get(context.tp, 0),
-        )
-
     def _plan_topic_id(self, context: LogCheckContext) -> None:
         """Correct partition.metadata, unless the log may belong to a deleted topic of the same name."""
         path, stored, expected = os.path.join(context.directory, names.PARTITION_METADATA), None, context.topic_id
@@ -200,7 +189,7 @@ class LogDirRepairer:
             stored = read_partition_metadata(self._fs, context.directory)
         if expected is None:
             self._plan_file(path, None, "startup takes the topic id from the metadata")
-        elif stored and any(stored) and sum(map(int.__ne__, stored, expected)) > _MAX_DAMAGED_ID_BYTES:
+        elif stored and any(stored) and not is_same_topic_id(stored, expected):
             self._changes.append(Change("unrepaired", path, "the log has the id of another topic"))
         else:
             self._plan_file(path, format_partition_metadata(expected), "topic id")

@@ -20,9 +20,7 @@ from odradek.broker.metadata.loader import metadata_log_path, verify_and_check_h
 from odradek.broker.metadata.replay import replay_metadata
 from odradek.broker.remote.fence import adopt_claim
 from odradek.broker.remote.store import ObjectStore
-from odradek.broker.tools.offline.verify.directory import LogDirContents, read_log_dir
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.repair.log import list_files
+from odradek.broker.tools.offline.readers import list_files
 from odradek.broker.tools.repair.plan import Change
 from odradek.broker.tools.tiered.directories import TargetDirs, sync_tree
 from odradek.broker.tools.tiered.inventory import (
@@ -44,6 +42,8 @@ from odradek.broker.tools.tiered.plan import (
     plan_partition,
 )
 from odradek.broker.tools.tiered.restore import write_catalog
+from odradek.broker.tools.verify.directory import LogDirContents, read_log_dir
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.config.builders import build_broker_config
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import build_log_config

@@ -7,10 +7,6 @@ from dataclasses import dataclass
 
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.offline.readers import FileBatch
-from odradek.broker.tools.offline.verify.catalog import RemoteTier
-from odradek.broker.tools.offline.verify.context import LogContentType
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.records import RecordChecker
 from odradek.broker.tools.tiered.inventory import (
     DAMAGE,
     DATA_CONCURRENCY,
@@ -25,6 +21,10 @@ from odradek.broker.tools.tiered.inventory import (
     read_descriptor,
     read_owner,
 )
+from odradek.broker.tools.verify.catalog import RemoteTier
+from odradek.broker.tools.verify.context import LogContentType
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.records import RecordChecker
 from odradek.protocol.records.batch import MAGIC_V2
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import CorruptRemoteObject
@@ -130,7 +130,7 @@ class ObjectStoreVerifier:
                 first_offset = header.base_offset if header.magic == MAGIC_V2 else header.last_offset
                 if not next_offset <= first_offset <= header.last_offset < end_offset:
                     raise CorruptBatch(f"the batch at byte {position} has the unexpected offset {first_offset}")
-                if records.check(FileBatch(position, header, batch, True)) is None:
+                if records.check(FileBatch(position, header, batch)) is None:
                     raise CorruptBatch(f"the batch at byte {position} is invalid: {findings.to_list()[-1].description}")
                 start, next_offset = start + header.size_bytes, header.next_offset
 

@@ -12,13 +12,12 @@ from typing import Any, NamedTuple
 
 from odradek.broker.tools.offline.dump.decoders import RecordDecoder, decode_kraft_control_value
 from odradek.broker.tools.offline.dump.printers import DecodedControlRecord, DecodedRecord, DumpPrinter, OptionalLong
+from odradek.broker.tools.offline.dump.reader import BatchFileReader
 from odradek.broker.tools.offline.readers import (
     KRAFT_CONTROL_TYPES,
-    LOOKUP_BUFFER_BYTES,
     MAX_BUFFERED_BYTES,
     METADATA_SNAPSHOT_NAME_PATTERN,
     TXN_MARKER_TYPES,
-    BatchFileReader,
     FileBatch,
 )
 from odradek.protocol.errors import ProtocolError
@@ -34,6 +33,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, CorruptSnapshot
 from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.log_file import HEADER_WINDOW_BYTES
 from odradek.storage.segment.names import (
     CLEAN_SHUTDOWN_FILE,
     CLEANER_CHECKPOINT,
@@ -213,7 +213,7 @@ class IndexDumper:
     def _read_batch_at(self, log_path: str | None, position: int) -> FileBatch | None:
         if log_path is None or position < 0:
             return None
-        return next(iter(BatchFileReader(self._fs, log_path, start=position, buffer_bytes=LOOKUP_BUFFER_BYTES)), None)
+        return next(iter(BatchFileReader(self._fs, log_path, start=position, buffer_bytes=HEADER_WINDOW_BYTES)), None)
 
     def _check_time_entry(
         self,
@@ -228,7 +228,7 @@ class IndexDumper:
         timestamp, offset, relative_offset = entry
         entry_index = bisect_right(offset_index_entries, relative_offset, key=lambda pair: pair[0]) - 1
         start = max(offset_index_entries[entry_index][1], 0) if entry_index >= 0 else 0
-        for batch in BatchFileReader(self._fs, log_path, start=start, buffer_bytes=LOOKUP_BUFFER_BYTES):
+        for batch in BatchFileReader(self._fs, log_path, start=start, buffer_bytes=HEADER_WINDOW_BYTES):
             if batch.header.last_offset >= offset:
                 break
         else:

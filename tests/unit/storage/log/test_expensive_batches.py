@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from odradek.broker.tools.offline.verify.verifier import LogDirVerifier
+from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.records.compression import compress, decompress

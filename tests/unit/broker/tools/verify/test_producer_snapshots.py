@@ -4,9 +4,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.tools.offline.verify import producers
-from odradek.broker.tools.offline.verify.context import LogCheckContext
+from odradek.broker.tools.verify import producers
+from odradek.broker.tools.verify.context import LogCheckContext
 from odradek.protocol.records.batch import TRANSACTIONAL_BIT, BatchHeader
+from odradek.storage.log.loader import LoadParameters
 from odradek.storage.producers.state import ProducerStateManager
 from odradek.storage.types import TopicPartition
 
@@ -32,7 +33,7 @@ def test_open_transaction_must_match(
     header = BatchHeader._make([0] * len(BatchHeader._fields))._replace(
         base_offset=10, last_offset_delta=1, producer_id=7, attributes=TRANSACTIONAL_BIT if is_open_in_log else 0
     )
-    context = LogCheckContext(TopicPartition("t", 0), "t-0", log_start_offset=log_start_offset)
+    context = LogCheckContext(TopicPartition("t", 0), "t-0", LoadParameters(log_start_offset=log_start_offset))
     state = ProducerStateManager(context.tp)
     state.append(header)
     state.producers[7].current_txn_first_offset = snapshot_txn_offset

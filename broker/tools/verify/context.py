@@ -5,8 +5,10 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+from odradek.config.views import LogConfig
+from odradek.storage.log.loader import LoadParameters
 from odradek.storage.remote.metadata import RemoteLog
-from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC
+from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, FUTURE_DIR_SUFFIX
 from odradek.storage.types import TopicPartition
 
 CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"
@@ -38,18 +40,13 @@ class LogCheckContext(NamedTuple):
 
     tp: TopicPartition
     directory: str
-    had_clean_shutdown: bool = True
-    """Whether the broker shut down cleanly. If it did, a crash cannot explain any damage."""
-    recovery_point: int = 0
-    """Offsets below this are durable even after an unclean shutdown."""
-    log_start_offset: int = 0
-    """Offsets below this are logically deleted, even if they are still on disk."""
+    parameters: LoadParameters = LoadParameters(had_clean_shutdown=True)
+    """The checkpointed offsets with which startup loads the log."""
+    config: LogConfig = LogConfig()
     may_have_gaps: bool = False
     """Whether gaps between offsets are expected, because the log may have been compacted."""
     topic_id: bytes | None = None
     """Topic id from the cluster metadata, or None if unknown."""
-    flushed_offset: int = 0
-    """After an unclean shutdown, the batches below this are durable too, but possibly not their index entries."""
     is_tiered: bool = False
     """Whether the offsets from the log start offset to the first segment may be in the remote tier."""
     remote: RemoteLog | None = None
@@ -60,20 +57,20 @@ class LogCheckContext(NamedTuple):
         """The kind of records in the log."""
         return _CONTENT_TYPE_BY_TOPIC.get(self.tp.topic, LogContentType.USER_DATA)
 
-    def is_recoverable(self, offset: int) -> bool:
-        """Return whether corruption at an offset is explained by a crash and repaired by recovery."""
-        return not self.had_clean_shutdown and offset >= max(self.recovery_point, self.flushed_offset)
+    @property
+    def is_future(self) -> bool:
+        """Whether the log is the destination of a log directory move."""
+        return self.directory.endswith(FUTURE_DIR_SUFFIX)
 
-    def will_repair_indexes(self, next_base_offset: int | None) -> bool:
-        """Return whether log recovery at the next startup repairs a segment's indexes.
+    @property
+    def may_have_crashed(self) -> bool:
+        """Whether a crash can explain damage. In a future log, it may precede the last shutdown."""
+        return not self.parameters.had_clean_shutdown or self.is_future
 
-        After an unclean shutdown, recovery rebuilds the indexes of a segment that extends past the recovery point. If
-        the segment ends exactly at the recovery point, recovery adds any missing entries.
-
-        Args:
-            next_base_offset: Base offset of the next segment, or None for the active segment.
-        """
-        return not self.had_clean_shutdown and (next_base_offset is None or next_base_offset >= self.recovery_point)
+    @property
+    def log_start_offset(self) -> int:
+        """Offsets below this are logically deleted, even if they are still on disk."""
+        return self.parameters.log_start_offset
 
 
 class LogCheckResult(NamedTuple):
@@ -91,3 +88,5 @@ class LogCheckResult(NamedTuple):
     size_bytes: int = 0
     may_have_gaps: bool = True
     """Whether the log is configured for compaction or shows signs of it."""
+    kept_end_offset: int | None = None
+    """The offset after the last damage that startup keeps, 0 if it keeps none, or None if it cannot load the log."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from tests.support import batches
@@ -22,7 +22,7 @@ BATCHES = [
 
 
 def make_check_input(data: bytes, *, may_be_preallocated: bool = False) -> IndexToCheck:
-    return IndexToCheck("path", BASE_OFFSET, data, FindingCollector(), may_be_preallocated, False)
+    return IndexToCheck("path", BASE_OFFSET, data, FindingCollector(), may_be_preallocated)
 
 
 def check_offset_index(
@@ -105,6 +105,15 @@ def test_valid_time_entries_are_accepted() -> None:
 )
 def test_invalid_time_entries_are_reported(entries: list[tuple[int, int]], kind: str) -> None:
     assert check_time_index(*entries) == [kind]
+
+
+@pytest.mark.parametrize(("timestamp", "is_valid"), [(0, True), (1000, False)])
+def test_time_entry_of_zeros_is_valid_only_for_timestamp_zero(timestamp: int, is_valid: bool) -> None:
+    index = make_check_input(bytes(TIME_ENTRY.size))
+    checker = TimeIndexChecker(index)
+    checker.check_batch(BATCHES[0][1]._replace(max_timestamp=timestamp))
+    checker.finish()
+    assert (index.findings.to_list() == []) == is_valid
 
 
 def test_active_segment_may_lack_final_entry_after_crash() -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
-from odradek.broker.tools.offline.verify.directory import is_locked, read_log_dir
-from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.verify.directory import is_locked, read_log_dir
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.storage.env.posix import PosixFileSystem
 
 HOLD_LOCK_SCRIPT = """

@@ -1,8 +1,6 @@
 """Checks of a log directory's meta.properties, clean shutdown marker and checkpoints.
 
-Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
-with the severity "info", and all other damage with the severity "error". Findings about meta.properties have the kind
-"identity".
+Findings about meta.properties have the kind "identity".
 """
 
 from __future__ import annotations
@@ -14,12 +12,15 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from odradek import _platform
-from odradek.broker.tools.offline.verify.context import LogCheckResult
-from odradek.broker.tools.offline.verify.findings import FindingCollector
-from odradek.broker.tools.offline.verify.metadata import check_metadata_snapshot
+from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
+from odradek.broker.tools.verify.context import LogCheckResult
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.metadata import check_metadata_snapshot
+from odradek.broker.tools.verify.startup import discover_logs
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_bounded, read_offsets
-from odradek.storage.checkpoints.first_flushes import MissingLogs, read_first_flushes, select_lost_logs
+from odradek.storage.checkpoints.first_flushes import MissingLogs, read_first_flushes
 from odradek.storage.checkpoints.metadata_files import MetaProperties, holds_log, read_meta_properties
+from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirLoader
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.segment.names import (
@@ -40,13 +41,6 @@ from odradek.storage.segment.names import (
 )
 from odradek.storage.types import TopicPartition
 
-_OFFSET_CHECKPOINT_NAMES = (
-    RECOVERY_POINT_CHECKPOINT,
-    HIGH_WATERMARK_CHECKPOINT,
-    LOG_START_CHECKPOINT,
-    CLEANER_CHECKPOINT,
-)
-_BOOTSTRAP_SNAPSHOT = "bootstrap.checkpoint"
 _INACTIVE_DIR_SUFFIXES = (DELETE_DIR_SUFFIX, STRAY_DIR_SUFFIX)
 _CHECKPOINT_DESCRIPTIONS = {
     RECOVERY_POINT_CHECKPOINT: "the recovery point is {offset}",
@@ -74,14 +68,13 @@ class LogDirContents(NamedTuple):
     meta_properties: MetaProperties | None
     checkpoints: dict[str, dict[TopicPartition, int]]
     logs: list[DiscoveredLog]
-    first_flushes: dict[TopicPartition, int]
-    """Only those of the logs without a segment."""
-    missing_logs: MissingLogs
+    loader: LogDirLoader
+    """Has read the directory as startup does."""
 
-    def recovery_point(self, tp: TopicPartition) -> int:
-        """Return a partition's recovery point as startup would determine it, or 0."""
-        checkpointed = self.checkpoints[RECOVERY_POINT_CHECKPOINT].get(tp, 0)
-        return max(checkpointed, self.first_flushes.get(tp, checkpointed))
+    @property
+    def missing_logs(self) -> MissingLogs:
+        """The logs that had records, but have no partition directory."""
+        return self.loader.missing_logs
 
     def log_start_offset(self, tp: TopicPartition) -> int:
         """Return a partition's checkpointed log start offset, or 0."""
@@ -104,14 +97,16 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
 
     Errors in individual files are added to `findings`. Raises OSError if the directory cannot be listed.
     """
-    checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in _OFFSET_CHECKPOINT_NAMES}
-    entries = fs.list_dir(path)
-    names = [entry.name for entry in entries if entry.is_dir]
-    had_clean_shutdown = _check_clean_shutdown_file(fs, path, findings)
-    first_flushes = {} if had_clean_shutdown else _read_first_flushes(fs, path, names, findings)
-    recovery_points = checkpoints[RECOVERY_POINT_CHECKPOINT] | first_flushes
+    checkpoints = {name: _read_checkpoint(fs, os.path.join(path, name), findings) for name in CHECKPOINT_FILES}
+    loader = discover_logs(fs, path)
+    _check_clean_shutdown_file(fs, path, findings)
+    if not loader.had_clean_shutdown:
+        try:
+            read_first_flushes(fs, path)
+        except OSError as error:
+            findings.add_io_error(os.path.join(path, FIRST_FLUSHES_FILE), error)
     logs = []
-    for entry in entries:
+    for entry in fs.list_dir(path):
         full_path = os.path.join(path, entry.name)
         if entry.is_dir:
             parsed = parse_partition_dir(entry.name)
@@ -119,7 +114,7 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
                 findings.add_info("leftover", full_path, f"log is no longer in use ({parsed.suffix})")
             elif parsed is not None and parsed.tp is not None:
                 with suppress(OSError):  # reported when the log is checked
-                    if parsed.tp not in recovery_points and not holds_log(fs, full_path):
+                    if parsed.tp not in loader.recovery_points and not holds_log(fs, full_path):
                         continue
                 logs.append(DiscoveredLog(parsed.tp, full_path, parsed.suffix))
         elif entry.name.endswith(TMP_SUFFIX):
@@ -128,21 +123,10 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
             findings.add_error("repair-interrupted", full_path, "run `odradek repair --execute` again")
         elif entry.name == RESTORE_IN_PROGRESS_FILE:
             findings.add_error("restore-interrupted", full_path, "run `odradek restore` again, or the export")
-        elif entry.name == _BOOTSTRAP_SNAPSHOT:
+        elif entry.name == BOOTSTRAP_FILE:
             _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))
-    missing_logs = MissingLogs(fs, path, names, recovery_points)
-    return LogDirContents(path, had_clean_shutdown, properties, checkpoints, logs, first_flushes, missing_logs)
-
-
-def _read_first_flushes(
-    fs: FileSystem, path: str, names: list[str], findings: FindingCollector
-) -> dict[TopicPartition, int]:
-    try:
-        return select_lost_logs(fs, path, names, read_first_flushes(fs, path))
-    except OSError as error:
-        findings.add_io_error(error.filename or os.path.join(path, FIRST_FLUSHES_FILE), error)
-        return {}
+    return LogDirContents(path, loader.had_clean_shutdown, properties, checkpoints, logs, loader)
 
 
 def _check_bootstrap_snapshot(fs: FileSystem, path: str, findings: FindingCollector) -> None:
@@ -177,25 +161,20 @@ def _read_properties(fs: FileSystem, path: str, findings: FindingCollector, *, h
     return properties
 
 
-def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingCollector) -> bool:
-    """Return whether the clean shutdown file exists, and report an error if it is malformed."""
+def _check_clean_shutdown_file(fs: FileSystem, path: str, findings: FindingCollector) -> None:
     full_path = os.path.join(path, CLEAN_SHUTDOWN_FILE)
     try:
         content = read_bounded(fs, full_path)
-    except FileNotFoundError:
-        return False
-    except CorruptCheckpoint as error:
-        findings.add_error("clean-shutdown", full_path, error.reason)
-        return True
-    except OSError as error:
-        findings.add_io_error(full_path, error)
-        return True
-    try:
         if content.strip() and not isinstance(json.loads(content), dict):
             findings.add_error("clean-shutdown", full_path, "not a JSON object")
+    except FileNotFoundError:
+        return
+    except CorruptCheckpoint as error:
+        findings.add_error("clean-shutdown", full_path, error.reason)
+    except OSError as error:
+        findings.add_io_error(full_path, error)
     except (ValueError, RecursionError) as error:
         findings.add_error("clean-shutdown", full_path, f"invalid JSON: {error}")
-    return True
 
 
 def check_meta_properties(directories: Iterable[LogDirContents], findings: FindingCollector) -> None:
@@ -235,7 +214,10 @@ def check_checkpoint_offsets(
 ) -> None:
     """Compare the checkpoints of a directory with the logs in it."""
     existing_partitions = {log.tp for log in directory.logs}
-    for name, offsets in (*directory.checkpoints.items(), (FIRST_FLUSHES_FILE, directory.first_flushes)):
+    first_flushes = dict(
+        directory.loader.recovery_points.items() - directory.checkpoints[RECOVERY_POINT_CHECKPOINT].items()
+    )
+    for name, offsets in (*directory.checkpoints.items(), (FIRST_FLUSHES_FILE, first_flushes)):
         path = os.path.join(directory.path, name)
         for tp, offset in offsets.items():
             result = results.get(tp)
@@ -248,6 +230,6 @@ def check_checkpoint_offsets(
             elif offset > result.end_offset and not result.is_corrupt:
                 # Data below the recovery point must exist even after an unclean shutdown.
                 is_flushed = name in (RECOVERY_POINT_CHECKPOINT, FIRST_FLUSHES_FILE)
-                is_recoverable = not directory.had_clean_shutdown and not is_flushed
+                is_harmless = not directory.had_clean_shutdown and not is_flushed
                 description += f", but the log ends at {result.end_offset}"
-                findings.add_error("checkpoint-offset", path, description, is_recoverable=is_recoverable)
+                findings.add_error("checkpoint-offset", path, description, is_harmless=is_harmless)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.tools.offline.verify import verifier
-from odradek.broker.tools.offline.verify.context import LogCheckContext, LogCheckResult
-from odradek.broker.tools.offline.verify.verifier import WorkerDiedError, check_logs
+from odradek.broker.tools.verify import verifier
+from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult
+from odradek.broker.tools.verify.verifier import WorkerDiedError, check_logs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.types import TopicPartition
 from tests.support import batches

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from odradek.broker.tools.offline.verify.findings import (
+from odradek.broker.tools.verify.findings import (
     MAX_FINDINGS_PER_KIND,
-    RECOVERY_EFFECTS,
-    STARTUP_EFFECTS,
     Finding,
     FindingCollector,
+    StartupAction,
 )
 
 
 def test_line_includes_location_description_and_startup_effect() -> None:
-    line = Finding(True, "index-size", "/d/t-0/0.index", 16, "size 19 is not a multiple of 8").format_line()
+    line = Finding(
+        True, "index-size", "/d/t-0/0.index", 16, "size 19 is not a multiple of 8", StartupAction.REBUILD
+    ).format_line()
     assert line == (
         "error: /d/t-0/0.index:16: size 19 is not a multiple of 8 [index-size]; on startup: rebuilt from the log"
     )
@@ -21,11 +22,6 @@ def test_line_includes_location_description_and_startup_effect() -> None:
         .format_line()
         .startswith("info: /d: x [leftover]; on startup: removed")
     )
-
-
-def test_info_describes_recovery_action() -> None:
-    assert Finding(False, "batch-crc", "p", 0, "x").startup_effect == "recovery truncates the log here"
-    assert RECOVERY_EFFECTS.keys() <= STARTUP_EFFECTS.keys()
 
 
 def test_excess_findings_are_summarized() -> None:

@@ -3,17 +3,14 @@
 Every batch is replayed into a `ProducerStateManager`, as in the broker. The initial state comes from the snapshot at
 the first segment's base offset, which reflects the batches that retention has deleted. If there is no such snapshot,
 the replay starts with no producers.
-
-Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported
-with the severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.verify.context import LogCheckContext
-from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.verify.context import LogCheckContext
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.records.batch import MAX_SEQUENCE, NO_PRODUCER_EPOCH, BatchHeader
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.storage.env.fs import FileSystem
@@ -58,7 +55,7 @@ class ProducerStateChecker:
             return decode_snapshot(self._fs.read_file(path))
         except CorruptSnapshot as error:
             # A crash can corrupt a snapshot that was not fsynced yet. The broker then rebuilds the state from the log.
-            self._findings.add_error("snapshot", path, str(error), is_recoverable=not self._context.had_clean_shutdown)
+            self._findings.add_error("snapshot", path, str(error), is_harmless=self._context.may_have_crashed)
             return None
 
     def load_initial_state(self, first_segment_base_offset: int) -> None:
@@ -100,9 +97,7 @@ class ProducerStateChecker:
             description = (
                 f"offsets {first_offset} to {end_offset - 1} are missing, with a marker of producer {producer_id}"
             )
-            self._findings.add_error(
-                "segment-gap", path, description, 0, is_recoverable=context.is_recoverable(first_offset)
-            )
+            self._findings.add_error("segment-gap", path, description, 0)
 
     def _check_epoch_and_sequence(
         self, path: str, position: int, header: BatchHeader, entry: ProducerStateEntry
@@ -175,9 +170,7 @@ class ProducerStateChecker:
             )
 
     def _report_snapshot_mismatch(self, path: str, offset: int, description: str) -> None:
-        self._findings.add_error(
-            "snapshot-state", path, description, is_recoverable=not self._context.had_clean_shutdown
-        )
+        self._findings.add_error("snapshot-state", path, description, is_harmless=self._context.may_have_crashed)
 
     def finish(self, end_offset: int) -> None:
         """Report snapshots beyond the log end offset."""
@@ -185,24 +178,17 @@ class ProducerStateChecker:
             if offset > end_offset and self.is_replayed_state_valid:
                 path = snapshot_path(self._context.directory, offset)
                 description = f"snapshot offset is {offset}, but the log ends at {end_offset}"
-                self._findings.add_error(
-                    "snapshot", path, description, is_recoverable=not self._context.had_clean_shutdown
-                )
+                self._findings.add_error("snapshot", path, description, is_harmless=self._context.may_have_crashed)
 
     # --- aborted transactions
 
-    def check_txn_index(
-        self, path: str, base_offset: int, end_offset: int, data: bytes | None, *, is_recoverable: bool
-    ) -> None:
+    def check_txn_index(self, path: str, base_offset: int, end_offset: int, data: bytes | None) -> None:
         """Check a segment's `.txnindex` against its abort markers. `data` is None if there is no file."""
         abort_markers, self._abort_markers = self._abort_markers, {}
         trailing_bytes = len(data or b"") % ENTRY.size
         if trailing_bytes:
             description = f"size {len(data or b'')} is not a multiple of {ENTRY.size}"
-            is_recoverable = not self._context.had_clean_shutdown  # rebuilt even below the recovery point
-            self._findings.add_error(
-                "txnindex", path, description, len(data or b"") - trailing_bytes, is_recoverable=is_recoverable
-            )
+            self._findings.add_error("txnindex", path, description, len(data or b"") - trailing_bytes)
             return
         previous_offset = base_offset - 1
         for entry_index, (version, producer_id, first_offset, last_offset, last_stable_offset) in enumerate(
@@ -224,9 +210,7 @@ class ProducerStateChecker:
             previous_offset = last_offset
             if mismatch:
                 description = f"transaction {first_offset} to {last_offset} of producer {producer_id} {mismatch}"
-                self._findings.add_error(
-                    "txnindex", path, description, entry_index * ENTRY.size, is_recoverable=is_recoverable
-                )
+                self._findings.add_error("txnindex", path, description, entry_index * ENTRY.size)
                 return
         if self.is_replayed_state_valid and not self._context.may_have_gaps:
             for offset, abort_marker in abort_markers.items():
@@ -235,7 +219,7 @@ class ProducerStateChecker:
                         f"missing aborted transaction {abort_marker.first_offset} to {offset} of producer "
                         f"{abort_marker.producer_id}"
                     )
-                    self._findings.add_error("txnindex", path, description, is_recoverable=is_recoverable)
+                    self._findings.add_error("txnindex", path, description)
 
     def _describe_marker_mismatch(self, abort_marker: _AbortMarker | None, producer_id: int, first_offset: int) -> str:
         """Return how a transaction index entry differs from its abort marker, or an empty string if they match."""

@@ -9,8 +9,8 @@ from odradek.broker.tools.offline.dump.decoders import (
     decode_kraft_control_value,
 )
 from odradek.broker.tools.offline.readers import KRAFT_CONTROL_TYPES, MAX_BUFFERED_BYTES, TXN_MARKER_TYPES, FileBatch
-from odradek.broker.tools.offline.verify.context import LogContentType
-from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.verify.context import LogContentType
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import MAGIC_V2, BatchHeader, TimestampType
 from odradek.protocol.records.control import ControlRecordType, EndTxnMarker, parse_control_type

@@ -3,9 +3,6 @@
 Processes are used because CRC and record checks are CPU-bound. Each worker is forked, so it inherits the list of logs.
 The parent assigns a log to a worker by sending the log's position in that list over a pipe, and the worker sends back
 progress and results. EOF on the pipe notifies the parent that the worker has died.
-
-Damage is "recoverable" if a crash explains it and the next startup repairs it. Recoverable damage is reported with the
-severity "info", and all other damage with the severity "error".
 """
 
 from __future__ import annotations
@@ -14,20 +11,25 @@ import multiprocessing
 import os.path
 import signal
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
+from pathlib import PurePath
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.verify.catalog import (
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.errors import UnsupportedCluster, UnsupportedMetadataVersion, UnsupportedVoterSet
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.loader import METADATA_PARTITION
+from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
+from odradek.broker.tools.verify.catalog import (
     RemoteTier,
     check_tiers,
     find_remote_log,
     read_catalog,
 )
-from odradek.broker.tools.offline.verify.context import COMPACTED_TOPICS, LogCheckContext, LogCheckResult
-from odradek.broker.tools.offline.verify.directory import (
+from odradek.broker.tools.verify.context import COMPACTED_TOPICS, LogCheckContext, LogCheckResult
+from odradek.broker.tools.verify.directory import (
     DiscoveredLog,
     LogDirContents,
     check_checkpoint_offsets,
@@ -36,18 +38,22 @@ from odradek.broker.tools.offline.verify.directory import (
     is_partition_dir,
     read_log_dir,
 )
-from odradek.broker.tools.offline.verify.findings import Finding, FindingCollector
-from odradek.broker.tools.offline.verify.log import LogChecker
-from odradek.broker.tools.offline.verify.metadata import MetadataDirChecker, ReplayedMetadata
-from odradek.storage.checkpoints.flush_state import read_flushed_offset
+from odradek.broker.tools.verify.findings import Finding, FindingCollector, StartupAction
+from odradek.broker.tools.verify.log import LogChecker, LogFindings
+from odradek.broker.tools.verify.metadata import MetadataDirChecker, salvage_metadata
+from odradek.broker.tools.verify.startup import LoadOutcome, load_log, load_metadata, open_log_dirs
+from odradek.config.builders import build_broker_config
+from odradek.config.resolver import ConfigResolver
+from odradek.storage.checkpoints.metadata_files import MetaProperties
+from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCatalog, ForeignCatalog
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION, CatalogReplay
 from odradek.storage.segment.names import (
-    CLEANER_CHECKPOINT,
     CLUSTER_CACHE_FILE,
-    CLUSTER_METADATA_TOPIC,
+    FUTURE_DIR_SUFFIX,
     LOG_SUFFIX,
+    MIGRATED_FILE,
     parse_partition_dir,
     partition_dir_name,
 )
@@ -58,7 +64,7 @@ _PROGRESS_INTERVAL_BYTES = 4 << 20
 
 LogResultAndFindings = tuple[LogCheckResult, list[Finding]]
 
-_METADATA_PARTITION = TopicPartition(CLUSTER_METADATA_TOPIC, 0)
+_UNSUPPORTED = (UnsupportedCluster, UnsupportedMetadataVersion, UnsupportedVoterSet)
 
 
 class WorkerDiedError(Exception):
@@ -88,8 +94,13 @@ def check_logs(
 
 
 def _check_log(fs: FileSystem, context: LogCheckContext, on_progress: Callable[[int], None]) -> LogResultAndFindings:
-    findings = FindingCollector()
+    try:
+        findings = LogFindings(context, load_log(fs, context))
+    except OSError as error:  # a running broker has removed a file
+        unreadable = Finding(True, "unreadable", error.filename or context.directory, None, str(error.strerror))
+        return LogCheckResult(context.tp, context.directory, is_corrupt=True), [unreadable]
     result = LogChecker(fs, context, findings, on_progress).run()
+    findings.add_remaining_actions()
     return result, findings.to_list()
 
 
@@ -184,6 +195,7 @@ class LogDirVerifier:
     Args:
         fs: File system.
         paths: Log directories or individual partition directories.
+        config: The broker's static config, whose topic defaults affect recovery. None means the defaults.
         topics: Topics to check. Empty means all.
         jobs: Maximum number of worker processes. 1 checks logs in this process.
         force: Whether to check directories that a running broker has locked.
@@ -197,6 +209,7 @@ class LogDirVerifier:
         fs: FileSystem,
         paths: Sequence[str],
         *,
+        config: ConfigResolver | None = None,
         topics: Collection[str] = (),
         jobs: int = 1,
         force: bool = False,
@@ -205,10 +218,13 @@ class LogDirVerifier:
         self._topics = frozenset(topics)
         self._jobs = jobs
         self._findings = FindingCollector()
-        self._metadata = ReplayedMetadata()
+        self._static_config = config or ConfigResolver({})
+        self._dynamic_config = DynamicBrokerConfig(self._static_config, -1)  # replaced when the node id is known
+        self._image = MetadataImage("")
+        self._is_image_complete = False  # whether a metadata log was found and no record of it is lost
         self.catalog: CatalogReplay | None = None  # set by `run`
         # Paths that name a single partition directory. The other logs in the same log directory are not checked.
-        self._standalone_partition_dirs: list[str] = []
+        self._standalone_logs: list[tuple[LogDirContents, DiscoveredLog]] = []
         self.log_dirs: list[LogDirContents] = []
         self.lost_logs: list[DiscoveredLog] = []  # had records, but have no directory; set by `run`
         self._results: list[LogCheckResult] = []
@@ -218,7 +234,6 @@ class LogDirVerifier:
         for path in dict.fromkeys(os.path.abspath(path) for path in paths):
             try:
                 if is_partition_dir(self._fs, path):
-                    self._standalone_partition_dirs.append(path)
                     directory = os.path.dirname(path)
                 else:
                     directory = path
@@ -236,15 +251,34 @@ class LogDirVerifier:
                 )
             if directory == path:
                 self.log_dirs.append(read_log_dir(self._fs, path, self._findings))
+            else:
+                self._add_standalone_log(path)
+
+    def _add_standalone_log(self, path: str) -> None:
+        """Add a partition directory that was passed without its log directory.
+
+        Checkpoints and metadata are read from the parent directory. If the parent has no meta.properties, the partition
+        was probably copied out of its log directory, and a clean shutdown is assumed.
+        """
+        parent, name = os.path.split(path)
+        parsed = parse_partition_dir(name)
+        assert parsed is not None, path
+        directory = read_log_dir(self._fs, parent, FindingCollector())
+        if directory.meta_properties is None:
+            directory.loader.had_clean_shutdown = True
+        self._standalone_logs.append(
+            (directory, DiscoveredLog(parsed.tp or TopicPartition(name, 0), path, parsed.suffix))
+        )
 
     @property
     def size_bytes(self) -> int:
         """Total size of the segments to check."""
-        partition_dirs = [log.path for directory in self.log_dirs for log in directory.logs if self._is_selected(log)]
-        return sum(
-            _log_size_bytes(self._fs, partition_dir)
-            for partition_dir in (*partition_dirs, *self._standalone_partition_dirs)
-        )
+        return sum(_log_size_bytes(self._fs, log.path) for _, log in self._selected_logs)
+
+    @cached_property
+    def _selected_logs(self) -> list[tuple[LogDirContents, DiscoveredLog]]:
+        logs = [(directory, log) for directory in self.log_dirs for log in directory.logs if self._is_selected(log)]
+        return logs + self._standalone_logs
 
     def run(self, on_progress: Callable[[int], None] = lambda count: None) -> VerificationReport:
         """Run all checks. I/O errors are recorded as findings instead of being raised.
@@ -259,14 +293,11 @@ class LogDirVerifier:
             VerificationError: A worker process died.
         """
         check_meta_properties(self.log_dirs, self._findings)
-        self._read_metadata(on_progress)
+        metadata_path = self._read_metadata(on_progress)
         self._read_catalog()
         contexts = [
-            self.build_context(directory, log)
-            for directory in self.log_dirs
-            for log in self._selected_topic_logs(directory)
+            self.build_context(directory, log) for directory, log in self._selected_logs if log.path != metadata_path
         ]
-        contexts += [self._build_standalone_context(path) for path in self._standalone_partition_dirs]
         try:
             for result, log_findings in check_logs(self._fs, contexts, self._jobs, on_progress):
                 self._results.append(result)
@@ -274,6 +305,7 @@ class LogDirVerifier:
         except WorkerDiedError as error:
             raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
         self._check_log_placement()
+        self._check_log_dirs_open()
         remote_tier = self._check_remote_tier(contexts)
         for directory in self.log_dirs:
             results = {
@@ -281,50 +313,92 @@ class LogDirVerifier:
             }
             check_checkpoint_offsets(directory, results, self._findings, all_topics_checked=not self._topics)
         findings = sorted(self._findings.to_list(), key=lambda finding: (finding.path, finding.position or 0))
+        if metadata_path is not None:
+            findings = [_escalate(finding, os.path.dirname(metadata_path)) for finding in findings]
         return VerificationReport(findings, self._results, remote_tier)
 
     def _is_selected(self, log: DiscoveredLog) -> bool:
         return not self._topics or log.tp.topic in self._topics
 
-    def _selected_topic_logs(self, directory: LogDirContents) -> list[DiscoveredLog]:
-        """Return the logs that match the topic filter, except the metadata log, which is checked separately."""
-        return [log for log in directory.logs if self._is_selected(log) and log.tp != _METADATA_PARTITION]
+    def _check_log_dirs_open(self) -> None:
+        """Report the errors that stop the broker, or take a directory offline, before any log is loaded."""
+        paths = [directory.path for directory in self.log_dirs]
+        if not paths or any(self._fs.exists(os.path.join(path, MIGRATED_FILE)) for path in paths):
+            return  # an imported directory is out of date, but not damaged
+        node_id = next((d.meta_properties.node_id for d in self.log_dirs if d.meta_properties), 0)
+        for path, error in open_log_dirs(self._fs, paths, node_id).items():
+            if path is not None:
+                action, kinds = StartupAction.FAIL_DIRECTORY, ["unreadable"]
+            elif isinstance(error, DuplicateLog):
+                action, kinds = StartupAction.FAIL_BROKER, ["duplicate-log"]
+            else:
+                action, kinds = StartupAction.FAIL_BROKER, ["identity", "repair-interrupted", "restore-interrupted"]
+            self._findings.add_failure(
+                Finding(True, kinds[0], path or paths[0], None, str(error), action),
+                is_cause=lambda finding: finding.kind in kinds and finding.path.startswith(path or ""),  # noqa: B023
+            )
 
     # --- the cluster's metadata
 
-    def _read_metadata(self, on_progress: Callable[[int], None]) -> None:
-        """Check and replay the metadata log. Its findings are dropped if the topic filter excludes
-        `__cluster_metadata`.
-        """
-        for directory in self.log_dirs:
+    def _read_metadata(self, on_progress: Callable[[int], None]) -> str | None:
+        """Check and replay the metadata log, and return its path. Its findings are dropped unless it is selected."""
+        for directory in (*self.log_dirs, *(directory for directory, _ in self._standalone_logs)):
             for log in directory.logs:
-                if log.tp == _METADATA_PARTITION and not log.dir_suffix:
+                if log.tp == METADATA_PARTITION and not log.dir_suffix:
                     self._read_metadata_log(directory, log, on_progress)
+                    return log.path
+        for directory in self.log_dirs if not self._topics else ():
+            # Formatting writes the bootstrap file next to the metadata log.
+            if directory.meta_properties and self._fs.exists(os.path.join(directory.path, BOOTSTRAP_FILE)):
+                if failure := self._load_metadata(directory, directory.meta_properties)[0].failure:
+                    self._findings.add(
+                        Finding(True, "missing-log", directory.path, None, str(failure.error), failure.action)
+                    )
+                break
+        return None
+
+    def _load_metadata(
+        self, directory: LogDirContents, properties: MetaProperties
+    ) -> tuple[LoadOutcome, MetadataImage | None]:
+        self._dynamic_config = DynamicBrokerConfig(self._static_config, properties.node_id)
+        has_logs = any(log.tp != METADATA_PARTITION for log_dir in self.log_dirs for log in log_dir.logs)
+        config = build_broker_config(self._static_config)
+        return load_metadata(self._fs, directory.path, properties, config, has_partition_logs=has_logs)
 
     def _read_metadata_log(
         self, directory: LogDirContents, log: DiscoveredLog, on_progress: Callable[[int], None]
     ) -> None:
-        is_selected = self._is_selected(log)
-        findings = self._findings if is_selected else FindingCollector()
-        # The recovery point is left at 0, because after an unclean shutdown the whole metadata log is recovered.
-        flushed_offset = self._read_flushed_offset(directory, log)
-        context = LogCheckContext(log.tp, log.path, directory.had_clean_shutdown, flushed_offset=flushed_offset)
+        is_selected = any(log.path == selected.path for _, selected in self._selected_logs)
+        context, properties = self.build_context(directory, log), directory.meta_properties
+        outcome, image = (
+            self._load_metadata(directory, properties) if properties else (load_log(self._fs, context), None)
+        )
+        # The voters and the feature levels of an intact Kafka node can be unsupported, which is not damage.
+        unsupported = outcome.failure if outcome.failure and isinstance(outcome.failure.error, _UNSUPPORTED) else None
+        findings = LogFindings(context, load_log(self._fs, context) if unsupported else outcome)
         checker = LogChecker(self._fs, context, findings, on_progress if is_selected else lambda count: None)
         result = checker.run()
         try:
-            snapshot_end_offset, snapshot_records = MetadataDirChecker(self._fs, log.path, findings).run(
-                result.start_offset
-            )
+            snapshot_end_offset, records = MetadataDirChecker(self._fs, log.path, findings).run(result.start_offset)
         except OSError as error:
             findings.add_io_error(log.path, error)
-            return
+            snapshot_end_offset, records = -1, []
+        findings.add_remaining_actions()
+        records += [(offset, record) for offset, record in checker.metadata_records if offset >= snapshot_end_offset]
+        self._image = image or salvage_metadata(self._image, (record for _, record in records))
+        self._is_image_complete = bool(image) or (not result.is_corrupt and snapshot_end_offset >= result.start_offset)
+        if unsupported and properties:
+            # If this is the only broker, a voter with another id comes from a damaged quorum-state or meta.properties.
+            is_error = isinstance(unsupported.error, UnsupportedVoterSet) and len(self._image.brokers) == 1
+            description = str(unsupported.error)
+            findings.add(Finding(is_error, "unsupported-cluster", log.path, None, description, unsupported.action))
         if is_selected:
             self._results.append(result)
-        self._metadata.replay(snapshot_records)
-        self._metadata.replay(
-            (offset, record) for offset, record in checker.metadata_records if offset >= snapshot_end_offset
-        )
-        self._metadata.is_complete = not result.is_corrupt and snapshot_end_offset >= result.start_offset
+            self._findings.extend(findings.to_list())
+
+    def _find_topic_id(self, topic: str) -> bytes | None:
+        found = self._image.topics_by_name.get(topic)
+        return None if found is None else found.topic_id
 
     # --- the remote tier
 
@@ -334,7 +408,7 @@ class LogDirVerifier:
 
     def _read_catalog(self) -> None:
         """Set `catalog`, unless it is damaged, was written by Kafka or is in a directory that was not passed."""
-        if self._metadata.is_complete and CATALOG_PARTITION.topic not in self._metadata.topic_ids():
+        if self._is_image_complete and CATALOG_PARTITION.topic not in self._image.topics_by_name:
             self.catalog = CatalogReplay(0)
             return
         logs = [log for directory in self.log_dirs for log in directory.logs if log.tp.topic == CATALOG_PARTITION.topic]
@@ -353,7 +427,7 @@ class LogDirVerifier:
     def _check_remote_tier(self, contexts: Sequence[LogCheckContext]) -> RemoteTier | None:
         """Check that each tiered log has every offset in one of its tiers."""
         properties = next((d.meta_properties for d in self.log_dirs if d.meta_properties), None)
-        if self.catalog is None or properties is None or not self._metadata.is_complete:
+        if self.catalog is None or properties is None or not self._is_image_complete:
             return None
         tier = RemoteTier(properties.cluster_id, self.catalog, [])
         results = {result.directory: result for result in self._results}
@@ -367,56 +441,31 @@ class LogDirVerifier:
 
     def build_context(self, directory: LogDirContents, log: DiscoveredLog) -> LogCheckContext:
         """Return the expected state of a `log` in `directory`. Requires that `run` has read the metadata."""
-        may_have_gaps = (
-            log.tp.topic in COMPACTED_TOPICS
-            or self._metadata.is_compacted(log.tp.topic)
-            or log.tp in directory.checkpoints[CLEANER_CHECKPOINT]
-        )
-        topic_id = self._metadata.topic_ids().get(log.tp.topic) if self._metadata.is_complete else None
-        had_clean_shutdown = directory.had_clean_shutdown and not log.dir_suffix
+        parameters = directory.loader.load_parameters(log.tp, is_future=log.dir_suffix == FUTURE_DIR_SUFFIX)
+        config = self._dynamic_config.log_config(log.tp.topic, self._image)
+        is_metadata_log = log.tp == METADATA_PARTITION
+        is_compacted = config.is_compact and not is_metadata_log
         context = LogCheckContext(
             log.tp,
             log.path,
-            had_clean_shutdown,
-            directory.recovery_point(log.tp),
-            directory.log_start_offset(log.tp),
-            may_have_gaps,
-            topic_id,
-            self._read_flushed_offset(directory, log),
-            log.tp.topic in self._metadata.tiered_topics or (self._has_catalog_log and not self._metadata.is_complete),
+            parameters,
+            config,
+            may_have_gaps=is_compacted
+            or log.tp.topic in COMPACTED_TOPICS
+            or log.tp in directory.loader.cleaner_offsets,
+            topic_id=self._find_topic_id(log.tp.topic) if self._is_image_complete else None,
+            is_tiered=config.remote_storage_enable
+            or (self._has_catalog_log and not self._is_image_complete and not is_metadata_log),
         )
         if self.catalog is None or not context.is_tiered:
             return context
         return context._replace(remote=find_remote_log(self.catalog, context))
 
-    def _read_flushed_offset(self, directory: LogDirContents, log: DiscoveredLog) -> int:
-        flushed = None
-        if not directory.had_clean_shutdown and not log.dir_suffix:
-            with suppress(OSError):  # the check of the log reports an unreadable directory
-                flushed = read_flushed_offset(self._fs, log.path)
-        return 0 if flushed is None else flushed.offset
-
-    def _build_standalone_context(self, path: str) -> LogCheckContext:
-        """Build the context for a partition directory that was passed without its log directory.
-
-        Checkpoints are read from the parent directory. If the parent has no meta.properties, the partition was probably
-        copied out of its log directory, and a clean shutdown is assumed.
-        """
-        parsed = parse_partition_dir(os.path.basename(path))
-        assert parsed is not None, path
-        tp = parsed.tp or TopicPartition(os.path.basename(path), 0)
-        directory = read_log_dir(self._fs, os.path.dirname(path), FindingCollector())
-        had_clean_shutdown = (directory.had_clean_shutdown or directory.meta_properties is None) and not parsed.suffix
-        may_have_gaps = tp.topic in COMPACTED_TOPICS or tp in directory.checkpoints[CLEANER_CHECKPOINT]
-        return LogCheckContext(
-            tp, path, had_clean_shutdown, directory.recovery_point(tp), directory.log_start_offset(tp), may_have_gaps
-        )
-
     def find_copies(self, tp: TopicPartition) -> list[str]:
         """Return the `-delete` directories that hold records of `tp`. Requires that `run` has read the metadata."""
         if not any(directory.missing_logs.has_leftover(tp) for directory in self.log_dirs):
             return []
-        key = (self._metadata.topic_ids().get(tp.topic), tp.partition)
+        key = (self._find_topic_id(tp.topic), tp.partition)
         return [path for directory in self.log_dirs for path in directory.missing_logs.copies.get(key, ())]
 
     def _check_log_placement(self) -> None:
@@ -427,28 +476,46 @@ class LogDirVerifier:
                 first_path = path_by_log.setdefault((log.tp, log.dir_suffix), log.path)
                 if first_path != log.path:
                     self._findings.add_error("duplicate-log", log.path, f"partition also exists at {first_path}")
-        if not self._metadata.is_complete:
+        if not self._is_image_complete:
             return
-        topic_ids = self._metadata.topic_ids()
         existing_partitions = {tp for tp, _ in path_by_log}
         for directory in self.log_dirs:
-            for log in self._selected_topic_logs(directory):
-                if log.tp.topic not in topic_ids:
-                    self._findings.add_info("stray-log", log.path, "the cluster metadata has no such topic")
-            properties = directory.meta_properties
-            if properties is None or properties.directory_id is None:
-                continue
-            for tp in self._metadata.assigned_partitions(properties.node_id, properties.directory_id):
+            for log in filter(self._is_selected, directory.logs):
+                if log.tp != METADATA_PARTITION and log.tp.topic not in self._image.topics_by_name:
+                    description = "the cluster metadata has no such topic"
+                    self._findings.add(
+                        Finding(False, "stray-log", log.path, None, description, StartupAction.MARK_STRAY)
+                    )
+            for tp in self._find_assigned_partitions(directory):
                 if tp not in existing_partitions and (not self._topics or tp.topic in self._topics):
-                    description = f"{tp.topic}-{tp.partition} is assigned to this directory but is missing"
-                    is_lost = directory.missing_logs.includes(tp, topic_ids.get(tp.topic)) or bool(self.find_copies(tp))
-                    if is_lost:
-                        self.lost_logs.append(
-                            DiscoveredLog(tp, os.path.join(directory.path, partition_dir_name(tp)), "")
-                        )
-                    is_recoverable = not (is_lost or directory.had_clean_shutdown)
-                    kind = "lost-log" if is_lost else "missing-log"
-                    self._findings.add_error(kind, directory.path, description, is_recoverable=is_recoverable)
+                    self._report_missing_log(directory, tp)
+
+    def _find_assigned_partitions(self, directory: LogDirContents) -> Iterator[TopicPartition]:
+        if (properties := directory.meta_properties) is None or properties.directory_id is None:
+            return
+        replica = properties.node_id, properties.directory_id
+        for topic in self._image.topics_by_name.values():
+            for index, partition in enumerate(topic.partitions):
+                if replica in zip(partition.replicas, partition.directories, strict=False):
+                    yield TopicPartition(topic.name, index)
+
+    def _report_missing_log(self, directory: LogDirContents, tp: TopicPartition) -> None:
+        description = f"{tp} is assigned to this directory but is missing"
+        if directory.missing_logs.includes(tp, self._find_topic_id(tp.topic)) or self.find_copies(tp):
+            self.lost_logs.append(DiscoveredLog(tp, os.path.join(directory.path, partition_dir_name(tp)), ""))
+            self._findings.add(
+                Finding(True, "lost-log", directory.path, None, description, StartupAction.FAIL_PARTITION)
+            )
+        else:
+            self._findings.add_error(
+                "missing-log", directory.path, description, is_harmless=not directory.had_clean_shutdown
+            )
+
+
+def _escalate(finding: Finding, metadata_dir: str) -> Finding:
+    """Account for the broker being unable to run without the log directory that holds the metadata."""
+    is_fatal = finding.action is StartupAction.FAIL_DIRECTORY and PurePath(finding.path).is_relative_to(metadata_dir)
+    return finding._replace(action=StartupAction.FAIL_BROKER) if is_fatal else finding
 
 
 def _log_size_bytes(fs: FileSystem, partition_dir: str) -> int:

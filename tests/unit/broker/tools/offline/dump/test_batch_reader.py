@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.tools.offline import readers
-from odradek.broker.tools.offline.readers import BatchFileReader, FileBatch
+from odradek.broker.tools.offline.dump.reader import BatchFileReader
+from odradek.broker.tools.offline.readers import FileBatch
 from odradek.storage.env.posix import PosixFileSystem
 from tests.support import batches
 from tests.support.legacy_message_sets import GOLDEN
@@ -62,7 +63,7 @@ def test_invalid_length_stops_scan(tmp_path: Path) -> None:
 
 def test_oversized_batch_is_checksummed_without_buffering(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readers, "MAX_BUFFERED_BYTES", 4000)
-    monkeypatch.setattr(readers, "READ_BUFFER_BYTES", 1000)
+    monkeypatch.setattr("odradek.broker.tools.offline.dump.reader.BATCH_WINDOW_BYTES", 1000)
     good = batches.of_size(5000)
     bad = bytearray(batches.of_size(5000, base_offset=1))
     bad[-1] ^= 1
@@ -85,9 +86,3 @@ def test_legacy_formats_are_read(tmp_path: Path) -> None:
     assert {batch.header.magic for batch in file_batches} == {0, 1}
     assert all(batch.is_crc_valid for batch in file_batches)
     assert reader.end_position == len(content)
-
-
-@pytest.mark.parametrize(("rest", "is_zero"), [(bytes(5000), True), (bytes(5000) + b"\1", False), (b"", True)])
-def test_trailing_zeros_are_detected(tmp_path: Path, rest: bytes, is_zero: bool) -> None:
-    reader, _, _ = write_and_scan(tmp_path / "log", SMALL_BATCHES + rest)
-    assert reader.has_only_trailing_zeros(PosixFileSystem()) is is_zero

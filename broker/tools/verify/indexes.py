@@ -10,7 +10,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.records.batch import NO_TIMESTAMP, BatchHeader
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 
@@ -24,8 +24,6 @@ class IndexToCheck(NamedTuple):
     findings: FindingCollector
     may_be_preallocated: bool
     """True for the active segment after an unclean shutdown."""
-    is_recoverable: bool
-    """Whether log recovery will repair the index, which makes any damage in it harmless."""
 
 
 def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix: str) -> list[tuple[int, ...]]:
@@ -34,22 +32,14 @@ def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix:
     trailing_bytes = len(data) % entry_struct.size
     if trailing_bytes:
         description = f"size {len(data)} is not a multiple of {entry_struct.size}"
-        index.findings.add_error(
-            f"{finding_kind_prefix}-size",
-            index.path,
-            description,
-            len(data) - trailing_bytes,
-            is_recoverable=index.is_recoverable,
-        )
+        index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, len(data) - trailing_bytes)
     aligned_size = len(data) - trailing_bytes
     used_size = len(data[:aligned_size].rstrip(b"\0"))
     used_size += -used_size % entry_struct.size
     if aligned_size > used_size:
         if not index.may_be_preallocated:
             description = f"{aligned_size - used_size} unexpected trailing zero bytes"
-            index.findings.add_error(
-                f"{finding_kind_prefix}-size", index.path, description, used_size, is_recoverable=index.is_recoverable
-            )
+            index.findings.add_error(f"{finding_kind_prefix}-size", index.path, description, used_size)
         aligned_size = used_size
     return list(entry_struct.iter_unpack(data[:aligned_size]))
 
@@ -129,9 +119,7 @@ class OffsetIndexChecker:
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
         index = self._index
-        index.findings.add_error(
-            kind, index.path, description, entry_index * OFFSET_ENTRY.size, is_recoverable=index.is_recoverable
-        )
+        index.findings.add_error(kind, index.path, description, entry_index * OFFSET_ENTRY.size)
 
 
 class TimeIndexChecker:
@@ -139,7 +127,8 @@ class TimeIndexChecker:
 
     def __init__(self, index: IndexToCheck) -> None:
         self._index = index
-        entries = read_entries(index, TIME_ENTRY, "timeindex")
+        is_entry_zero = index.data == bytes(TIME_ENTRY.size) and not index.may_be_preallocated  # valid for timestamp 0
+        entries = [(0, 0)] if is_entry_zero else read_entries(index, TIME_ENTRY, "timeindex")
         self._entries = [(timestamp, index.base_offset + relative_offset) for timestamp, relative_offset in entries]
         self._next_entry_index = 0
         self._max_timestamp = NO_TIMESTAMP
@@ -197,6 +186,4 @@ class TimeIndexChecker:
 
     def _report(self, kind: str, entry_index: int, description: str) -> None:
         index = self._index
-        index.findings.add_error(
-            kind, index.path, description, entry_index * TIME_ENTRY.size, is_recoverable=index.is_recoverable
-        )
+        index.findings.add_error(kind, index.path, description, entry_index * TIME_ENTRY.size)

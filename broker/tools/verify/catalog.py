@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import os.path
 from collections import deque
-from itertools import chain
+from contextlib import closing
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import BatchFileReader
-from odradek.broker.tools.offline.verify.context import LogCheckContext
-from odradek.broker.tools.offline.verify.findings import FindingCollector
+from odradek.broker.tools.offline.readers import list_files, open_segment, read_batch
+from odradek.broker.tools.verify.context import LogCheckContext
+from odradek.broker.tools.verify.findings import FindingCollector
+from odradek.broker.tools.verify.startup import load_log
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCatalog
 from odradek.storage.remote.catalog_log import CatalogReplay
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
-from odradek.storage.segment.names import LOG_SUFFIX, parse_segment_file
+from odradek.storage.segment.damage import iter_segment
+from odradek.storage.segment.log_file import BatchView
+from odradek.storage.segment.names import LOG_SUFFIX
 
 
 class RemoteTier(NamedTuple):
@@ -34,9 +36,9 @@ def check_tiers(
     for gap in remote.find_gaps(context.log_start_offset, local_start_offset):
         # A lost checkpoint reads as 0. Startup then derives the log start offset, unless the whole catalog is empty.
         has_records = bool(catalog.readable_ids or catalog.writers)
-        is_recoverable = gap.start == 0 and (bool(remote) or (has_records and not context.had_clean_shutdown))
+        is_harmless = gap.start == 0 and (bool(remote) or (has_records and context.may_have_crashed))
         description = f"offsets {gap[0]} to {gap[-1]} are neither in the catalog nor in a local segment"
-        findings.add_error("remote-gap", context.directory, description, is_recoverable=is_recoverable)
+        findings.add_error("remote-gap", context.directory, description, is_harmless=is_harmless)
     return [segment for segment in remote if segment.end_offset > context.log_start_offset]
 
 
@@ -46,29 +48,23 @@ def find_remote_log(catalog: CatalogReplay, context: LogCheckContext) -> RemoteL
 
 
 def read_catalog(fs: FileSystem, context: LogCheckContext) -> CatalogReplay:
-    """Replay the catalog as the next startup would, which drops a torn tail.
+    """Replay the catalog from the log that the next startup would recover.
 
     Raises:
         CorruptCatalog: Records are damaged or missing.
         ForeignCatalog: Apache Kafka wrote the records.
         OSError: A file cannot be read.
     """
-    paths = {
-        file.base_offset: os.path.join(context.directory, entry.name)
-        for entry in fs.list_dir(context.directory)
-        if (file := parse_segment_file(entry.name)) and file.extension == LOG_SUFFIX and not file.suffix
-    }
-    next_offset = max(context.log_start_offset, min(paths, default=0))
-    replay = CatalogReplay(next_offset)
-    for batch in chain.from_iterable(BatchFileReader(fs, path) for path in paths.values()):
-        if batch.header.next_offset <= next_offset and batch.is_crc_valid:
-            continue
-        is_intact = batch.is_crc_valid and batch.header.base_offset == next_offset
-        if not is_intact and context.is_recoverable(next_offset):
-            break
-        if batch.data is None:
-            raise CorruptCatalog(f"the batch at offset {next_offset} is too large")
-        deque(replay.replay(bytes(batch.data)), maxlen=0)
-        next_offset = batch.header.next_offset
-    deque(replay.finish(max(next_offset, context.recovery_point, context.flushed_offset)), maxlen=0)
+    outcome = load_log(fs, context)
+    if outcome.failure is not None:
+        raise CorruptCatalog(str(outcome.failure.error))
+    replay = CatalogReplay(outcome.offsets.start)
+    for base_offset, path in list_files(outcome.overlay, context.directory, LOG_SUFFIX).items():
+        with closing(open_segment(outcome.overlay, path)) as log:
+            for item in iter_segment(log, base_offset):  # the replay notices the offsets of a damaged range
+                if isinstance(item, BatchView) and item.last_offset >= outcome.offsets.start:
+                    if (data := read_batch(log, item).data) is None:
+                        raise CorruptCatalog(f"the batch at offset {item.base_offset} is too large")
+                    deque(replay.replay(bytes(data)), maxlen=0)
+    deque(replay.finish(outcome.offsets.stop), maxlen=0)
     return replay

@@ -1,0 +1,237 @@
+"""A copy-on-write file system, on which the broker's startup code can run without changing any file."""
+
+from __future__ import annotations
+
+import errno
+import os
+import os.path
+from collections.abc import Sequence
+from contextlib import closing
+
+from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace, File, FileSystem
+from odradek.storage.segment.quarantine import QUARANTINE_DIR
+
+
+class _Inode:
+    """A file's content: the first `source_bytes` of the real file `source`, then zeros, with `writes` on top."""
+
+    def __init__(self, source: str = "", size: int = 0, mtime_ms: int = 0) -> None:
+        self.source = source
+        self.source_bytes = self.size = size
+        self.mtime_ms = mtime_ms
+        self.writes: list[tuple[int, bytes]] = []  # (position, data), oldest first
+
+
+class _OverlayFile:
+    """An open `File` of an overlay. It also serves as the lock and the directory handle, which hold nothing."""
+
+    fd = -1
+
+    def __init__(self, path: str, inode: _Inode, source: File | None = None) -> None:
+        self.path = path
+        self._inode = inode
+        self._source = source
+
+    def read_at(self, size: int, position: int) -> bytes:
+        inode, end = self._inode, min(position + size, self._inode.size)
+        source_bytes = min(end, inode.source_bytes) - position
+        data = self._source.read_at(source_bytes, position) if self._source and source_bytes > 0 else b""
+        if not inode.writes:
+            return data.ljust(end - position, b"\0")
+        buffer = bytearray(data.ljust(end - position, b"\0"))
+        for start, written in inode.writes:
+            if overlap := range(max(start, position), min(start + len(written), end)):
+                chunk = written[overlap.start - start : overlap.stop - start]
+                buffer[overlap.start - position : overlap.stop - position] = chunk
+        return bytes(buffer)
+
+    def read_into(self, buffer: memoryview, position: int) -> int:
+        data = self.read_at(len(buffer), position)
+        buffer[: len(data)] = data
+        return len(data)
+
+    def write_at(self, data: Buffer, position: int) -> None:
+        self._inode.size = max(self._inode.size, position + len(data))
+        # A quarantined copy can be as large as a segment, and startup never reads it.
+        if os.path.basename(os.path.dirname(self.path)) != QUARANTINE_DIR:
+            self._inode.writes.append((position, bytes(data)))
+
+    def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
+        self.write_at(b"".join(buffers), position)
+
+    def truncate(self, size: int) -> None:
+        inode = self._inode
+        inode.size, inode.source_bytes = size, min(size, inode.source_bytes)
+        inode.writes = [(start, data[: size - start]) for start, data in inode.writes if start < size]
+
+    def size(self) -> int:
+        return self._inode.size
+
+    def close(self) -> None:
+        if self._source is not None:
+            self._source.close()
+
+    def is_same_dir(self, path: str) -> bool:
+        return True
+
+    def _ignore(self, *arguments: int) -> None:
+        """Do nothing, because the overlay has no disk blocks, descriptors or locks."""
+
+    reserve = sync = pin = unpin = release = _ignore
+
+
+class OverlayFileSystem:
+    """A `FileSystem` that reads from `base` and keeps all changes in memory. A renamed directory loses its files."""
+
+    def __init__(self, base: FileSystem) -> None:
+        self.base = base
+        # By directory and name: a file in use, a directory that was created or renamed, or None for a removed entry.
+        self._entries: dict[str, dict[str, _Inode | DirEntry | None]] = {}
+        self._inodes: dict[str, _Inode] = {}  # by source
+        self._renamed_sources: set[str] = set()
+
+    # --- the changes to a file of the base file system ---
+
+    def was_unlinked(self, path: str) -> bool:
+        """Return whether the file was removed, replaced or renamed."""
+        return self._is_overlaid(path) and self._entry(path) is not self._inodes.get(path, False)
+
+    def was_renamed(self, path: str) -> bool:
+        """Return whether the file was given another name."""
+        return path in self._renamed_sources
+
+    def last_size(self, path: str) -> int:
+        """Return the size of the file now, or when it was unlinked."""
+        return self._inodes[path].size if path in self._inodes else self.base.file_size(path)
+
+    def written_positions(self, path: str) -> list[int]:
+        """Return the start of each write to the file."""
+        return [position for position, _ in self._inodes[path].writes] if path in self._inodes else []
+
+    # --- FileSystem ---
+
+    def open(self, path: str, *, create: bool = False, writable: bool = True) -> _OverlayFile:
+        """See `FileSystem`."""
+        if create and not self.exists(path):
+            self._set_entry(path, _Inode())
+        inode = self._inode(path)
+        return _OverlayFile(path, inode, self.base.open(inode.source, writable=False) if inode.source else None)
+
+    def read_file(self, path: str) -> bytes:
+        """See `FileSystem`."""
+        if not self._is_overlaid(path):
+            return self.base.read_file(path)
+        with closing(self.open(path)) as file:
+            return file.read_at(file.size(), 0)
+
+    def write_file(self, path: str, data: bytes, *, sync: bool = True) -> None:
+        """See `FileSystem`."""
+        with closing(self.open(path, create=True)) as file:
+            file.truncate(0)
+            file.write_at(data, 0)
+
+    def list_dir(self, path: str) -> list[DirEntry]:
+        """See `FileSystem`."""
+        changed = self._entries.get(path, {})
+        entries = [] if self._is_overlaid(path) else [e for e in self.base.list_dir(path) if e.name not in changed]
+        for name, entry in changed.items():
+            if entry is not None:
+                entries.append(DirEntry(name, False, True, entry.size) if isinstance(entry, _Inode) else entry)
+        return sorted(entries)
+
+    def exists(self, path: str) -> bool:
+        """See `FileSystem`."""
+        return self._entry(path) is not None if self._is_overlaid(path) else self.base.exists(path)
+
+    def is_dir(self, path: str) -> bool:
+        """See `FileSystem`."""
+        return isinstance(self._entry(path), DirEntry) if self._is_overlaid(path) else self.base.is_dir(path)
+
+    def file_size(self, path: str) -> int:
+        """See `FileSystem`."""
+        return self._inode(path).size if self._is_overlaid(path) else self.base.file_size(path)
+
+    def mtime_ms(self, path: str) -> int:
+        """See `FileSystem`."""
+        return self._inode(path).mtime_ms
+
+    def set_mtime_ms(self, path: str, mtime_ms: int) -> None:
+        """See `FileSystem`."""
+        self._inode(path).mtime_ms = mtime_ms
+
+    def rename(self, source: str, target: str) -> None:
+        """See `FileSystem`."""
+        if self._is_overlaid(source) or self._is_file(source):
+            inode = self._inode(source)
+            self._renamed_sources.add(inode.source)
+            self._set_entry(target, inode)
+        else:
+            self._set_entry(target, DirEntry(os.path.basename(target), True, False, 0))
+        self._set_entry(source, None)
+
+    def unlink(self, path: str) -> None:
+        """See `FileSystem`."""
+        if self.is_dir(path):
+            raise _os_error(errno.EISDIR, path)
+        self._set_entry(path, None)
+
+    def make_dirs(self, path: str) -> None:
+        """See `FileSystem`."""
+        if not self.exists(path):
+            self._set_entry(path, DirEntry(os.path.basename(path), True, False, 0))
+        elif not self.is_dir(path):
+            raise _os_error(errno.EEXIST, path)
+
+    def remove_dir(self, path: str) -> None:
+        """See `FileSystem`."""
+        self._set_entry(path, None)
+
+    def lock(self, path: str) -> _OverlayFile:
+        """Return a handle that holds nothing."""
+        return _OverlayFile(path, _Inode())
+
+    open_dir = lock
+
+    def open_direct(self, path: str) -> None:
+        """Return None, because direct I/O is not supported."""
+
+    def sync_dir(self, path: str) -> None:
+        """Do nothing."""
+
+    def drop_cached(self, path: str, position: int, size: int) -> None:
+        """Do nothing."""
+
+    def space(self, path: str) -> DiskSpace:
+        """See `FileSystem`."""
+        return self.base.space(path)
+
+    def realpath(self, path: str) -> str:
+        """See `FileSystem`."""
+        return self.base.realpath(path)
+
+    def _is_overlaid(self, path: str) -> bool:
+        return os.path.basename(path) in self._entries.get(os.path.dirname(path), ())
+
+    def _entry(self, path: str) -> _Inode | DirEntry | None:
+        return self._entries[os.path.dirname(path)][os.path.basename(path)]
+
+    def _set_entry(self, path: str, entry: _Inode | DirEntry | None) -> None:
+        self._entries.setdefault(os.path.dirname(path), {})[os.path.basename(path)] = entry
+
+    def _is_file(self, path: str) -> bool:
+        directory, name = os.path.split(path)
+        return any(entry.name == name and entry.is_file for entry in self.base.list_dir(directory))
+
+    def _inode(self, path: str) -> _Inode:
+        if not self._is_overlaid(path):
+            with closing(self.base.open(path, writable=False)) as file:
+                self._inodes[path] = _Inode(path, file.size(), self.base.mtime_ms(path))
+            self._set_entry(path, self._inodes[path])
+        entry = self._entry(path)
+        if not isinstance(entry, _Inode):
+            raise _os_error(errno.ENOENT if entry is None else errno.EISDIR, path)
+        return entry
+
+
+def _os_error(number: int, path: str) -> OSError:
+    return OSError(number, os.strerror(number), path)

@@ -1,0 +1,234 @@
+"""`odradek verify` predicts what the next startup does about any damage."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.metadata.loader import METADATA_LOG_KIND, open_metadata_dir, open_metadata_log
+from odradek.broker.tools.verify.findings import Finding, StartupAction
+from odradek.broker.tools.verify.verifier import LogDirVerifier
+from odradek.config.builders import build_broker_config
+from odradek.config.resolver import ConfigResolver
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import SystemClock
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import StorageError
+from odradek.testing._server import load_embedded_config
+from tests.support import batches, cli
+from tests.support.broker import BrokerProcess
+from tests.support.corruption import batch_positions, flip_bits
+from tests.support.damage import (
+    EVENTS,
+    LOGS,
+    METADATA,
+    Damage,
+    Image,
+    generate_damage,
+    locate_batches,
+    read_image,
+    repair,
+    reported_offsets,
+    write_image,
+)
+from tests.support.sim.rng import SeededRng
+
+SAMPLE_SIZE = 30
+HARMFUL_ACTIONS = (StartupAction.KEEP, StartupAction.RESTORE, StartupAction.FAIL_PARTITION, StartupAction.FAIL_BROKER)
+
+
+@pytest.mark.parametrize(
+    ("batch_number", "properties", "action"),
+    [(3, {}, "keep"), (9, {}, "truncate"), (9, {"log.flush.interval.ms": "3600000"}, "keep")],
+    ids=["before intact batches", "last batch", "last batch with a flush policy"],
+)
+def test_bit_flip_after_a_crash_is_an_error_unless_startup_truncates_it(
+    tmp_path: Path, batch_number: int, properties: dict[str, str], action: str
+) -> None:
+    with closing(BrokerProcess(tmp_path, properties)) as broker:
+        broker.start()
+        with broker.connect() as client:
+            client.create_topic("events")
+            for number in range(10):
+                client.append("events", batches.from_values(f"record {number}"))
+        broker.kill()
+        segment = broker.data_directory / EVENTS / f"{0:020}.log"
+        position, size = batch_positions(segment.read_bytes())[batch_number], segment.stat().st_size
+        flip_bits(segment, position + batches.HEADER_SIZE + 8)
+
+        config = ("--config", str(broker.properties_path)) if properties else ()
+        result = cli.run_unchecked("verify", "--json", "--jobs", "1", *config, str(broker.data_directory))
+        rows = [row for row in map(json.loads, result.out.splitlines()) if row.get("path") == str(segment)]
+        assert [(row["position"], row["action"]) for row in rows] == [(position, action)]
+        assert result.code == (action == "keep")
+
+        broker.start()
+        assert segment.stat().st_size == (size if action == "keep" else position)
+        assert (EVENTS in broker.http_get("/healthz")) == (action == "keep")
+
+
+@pytest.mark.parametrize(("policy", "lost_count"), [("", 0), ("log.flush.interval.ms=1000", 3)])
+def test_repair_skips_the_offsets_of_a_damaged_last_batch_only_if_startup_keeps_it(
+    images: dict[str, Image], policy: str, lost_count: int, rng: random.Random, tmp_path: Path
+) -> None:
+    image = with_flush_evidence(images, "none", rng)
+    name, position, _ = locate_batches(image, EVENTS)[-1]
+    root, config = write_image(tmp_path / "data", image), tmp_path / "server.properties"
+    flip_bits(root / name, position + batches.HEADER_SIZE + 8)
+    config.write_text(policy)
+    status, changes = repair(root, "--execute", "--config", config)
+    assert (status, len(reported_offsets(changes, "lost", EVENTS))) == (0, lost_count)
+
+
+@pytest.mark.parametrize("name", ["flushed-offset", f"{0:020}.index", "../first-flushes", "../.kafka_cleanshutdown"])
+def test_directory_in_place_of_a_file_is_predicted(images: dict[str, Image], name: str, tmp_path: Path) -> None:
+    root = write_image(tmp_path / "data", images["unclean"])
+    (root / EVENTS / name).unlink(missing_ok=True)
+    (root / EVENTS / name).mkdir()
+    actions = {finding.action for finding in LogDirVerifier(PosixFileSystem(), [str(root)]).run().findings}
+    loaded = start_and_stop(root, load_embedded_config({"log.dirs": str(root)}).resolver)
+    assert (loaded is None) == (StartupAction.FAIL_BROKER in actions)
+
+
+def with_flush_evidence(images: dict[str, Image], evidence: str, rng: random.Random) -> Image:
+    """Return a directory in which only some files show what was flushed."""
+    if evidence in images:
+        return images[evidence]
+    image = {name: data for name, data in images["unclean"].items() if not name.endswith("flushed-offset")}
+    offset = rng.choice(locate_batches(image, EVENTS))[2].base_offset
+    checkpoint = b"0\n1\nevents 0 %d\n" % offset
+    recovery_point, high_watermark, first_flushes = {
+        "none": (b"0\n0\n", b"0\n0\n", b""),
+        "old checkpoints": (checkpoint, checkpoint, b""),
+        "high watermark": (b"corrupt", checkpoint, b""),
+        "first flush": (b"0\n0\n", b"0\n0\n", b"\nevents 0 %d\n" % offset),
+    }[evidence]
+    return image | {
+        "recovery-point-offset-checkpoint": recovery_point,
+        "replication-offset-checkpoint": high_watermark,
+        "first-flushes": first_flushes,
+    }
+
+
+def generate_file_damage(image: Image, rng: random.Random) -> Iterator[Image]:
+    """Remove files, segments and logs, and damage batches as power failures and misdirected writes do."""
+    for log in (EVENTS, EVENTS, METADATA):
+        name, start, batch = rng.choice(locate_batches(image, log))
+        end, size = start + len(batch.raw), len(image[name])
+        for prefix in (name, name.removesuffix("log"), f"{log}/0", f"{log}/"):
+            yield {other: data for other, data in image.items() if not other.startswith(prefix)}
+        for damage in (
+            Damage(name, start, end, b""),
+            Damage(name, start, start, batch.raw),
+            Damage(name, start, size, b""),
+            Damage(name, start, size, bytes(size - start)),
+            Damage(name, size, size, bytes(600)),
+            Damage(name, size, size, rng.randbytes(100)),
+        ):
+            yield damage.apply(image)
+    for name in rng.sample(sorted(image), 10):
+        yield {other: data for other, data in image.items() if other != name}
+        yield image | {name: image[name][: rng.randrange(len(image[name]) + 1)]}
+    yield image | {"log-start-offset-checkpoint": b"0\n1\nevents 0 9999\n"}
+
+
+def start_and_stop(root: Path, resolver: ConfigResolver) -> dict[str, Any] | None:
+    """Load the directory as the broker does, and return its offline and damaged logs, or None if that fails."""
+    fs, clock, rng, config = PosixFileSystem(), SystemClock(), SeededRng(0), build_broker_config(resolver)
+    with closing(LogManager(fs, clock, rng, [str(root)])) as logs:
+        try:
+            cluster_id = logs.open_dirs(config.node_id)
+            directory = open_metadata_dir(fs, rng, logs, config, cluster_id)
+            metadata = open_metadata_log(fs, clock, rng, directory, cluster_id, config, logs.stats, logs.has_logs)
+            with closing(metadata):
+                image, _ = metadata.load()
+            directory.mark_loaded(METADATA_LOG_KIND)
+            logs.load_all(lambda tp: DynamicBrokerConfig(resolver, config.node_id).log_config(tp.topic, image))
+        except (MetadataError, StorageError):
+            return None
+        if not directory.is_online:
+            return None
+        damage = [entry for log in logs.logs.values() for entry in log.damaged_ranges()]
+        return {
+            "offline": {str(tp) for tp in directory.offline_logs},
+            "damaged logs": {Path(path).parent.name for path, _ in damage},
+            "damaged bytes": {(os.path.relpath(path, root), kept.position) for path, kept in damage if kept.size},
+        }
+
+
+def check_prediction(before: Image, root: Path, resolver: ConfigResolver) -> list[Finding]:
+    write_image(root, before)
+    findings = LogDirVerifier(PosixFileSystem(), [str(root)], config=resolver).run().findings
+    assert read_image(root) == before, "verify has changed a file"
+    findings = [finding._replace(path=os.path.relpath(finding.path, root)) for finding in findings]
+    assert all(finding.is_error for finding in findings if finding.action in HARMFUL_ACTIONS)
+
+    def predicted(*actions: StartupAction) -> set[tuple[str, int | None]]:
+        return {(finding.path, finding.position) for finding in findings if finding.action in actions}
+
+    def logs_with(action: StartupAction) -> set[str]:
+        return {path.partition("/")[0] for path, _ in predicted(action)}
+
+    loaded, after = start_and_stop(root, resolver), read_image(root)
+    assert (loaded is None) == bool(predicted(StartupAction.FAIL_BROKER)), findings
+    if loaded is None:
+        return findings
+    assert loaded["offline"] == logs_with(StartupAction.FAIL_PARTITION), findings
+    assert loaded["damaged logs"] == logs_with(StartupAction.KEEP), findings
+    assert loaded["damaged bytes"] <= predicted(StartupAction.KEEP), findings
+    for log in set(LOGS) - loaded["offline"]:
+        segments = [name for name in sorted(before) if name.startswith(log) and name.endswith(".log")]
+        if log == METADATA and after.keys().isdisjoint(segments):
+            continue  # the log ended below its snapshot, and was replaced by an empty one
+        cuts = [(name, len(after.get(name, b""))) for name in segments if len(after.get(name, b"")) < len(before[name])]
+        removals = sorted(cut for cut in predicted(StartupAction.TRUNCATE, StartupAction.REMOVE) if cut[0] in segments)
+        assert cuts[:1] == [cut for cut in removals if before[cut[0]]][:1], findings
+        if any(name not in after for name, _ in cuts):
+            assert log in logs_with(StartupAction.TRUNCATE), findings
+        restored = {name for name in segments if not before[name].startswith(after.get(name, b""))}
+        assert restored == {path for path, _ in predicted(StartupAction.RESTORE) if path in segments}, findings
+        for finding in findings:
+            if finding.path.startswith(log) and finding.path.endswith(("index", ".snapshot")):
+                is_changed = before.get(finding.path) != after.get(finding.path)
+                assert (finding.action in (StartupAction.REBUILD, StartupAction.REMOVE)) == is_changed, finding
+    return findings
+
+
+@pytest.mark.parametrize("sample_size", [SAMPLE_SIZE, pytest.param(None, marks=pytest.mark.slow, id="all")])
+@pytest.mark.parametrize("evidence", ["clean", "unclean", "none", "old checkpoints", "high watermark", "first flush"])
+def test_prediction_matches_loading(
+    images: dict[str, Image],
+    evidence: str,
+    sample_size: int | None,
+    rng: random.Random,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
+    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    root, image = tmp_path / "data", with_flush_evidence(images, evidence, rng)
+    resolvers = [
+        load_embedded_config({"log.dirs": str(root), **policy}).resolver
+        for policy in ({}, {"log.flush.interval.messages": "1"}, {"log.flush.interval.ms": "1000"})
+    ]
+    errors = [finding.kind for finding in check_prediction(image, root, resolvers[0]) if finding.is_error]
+    assert errors == ["checkpoint"] * (evidence == "high watermark")
+    # A changed cluster or node id differs only from the broker's config.
+    cases = [damage.apply(image) for damage in generate_damage(image, rng) if damage.name != "meta.properties"]
+    cases += generate_file_damage(image, rng)
+    actions = set()
+    for damaged in rng.sample(cases, sample_size or len(cases)):
+        actions |= {finding.action for finding in check_prediction(damaged, root, rng.choice(resolvers))}
+    assert sample_size or actions >= {*HARMFUL_ACTIONS, StartupAction.REBUILD, StartupAction.REMOVE} - {
+        StartupAction.FAIL_PARTITION if evidence == "none" else None
+    }
+    assert sample_size or evidence == "clean" or StartupAction.TRUNCATE in actions
