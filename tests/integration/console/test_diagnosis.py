@@ -41,6 +41,8 @@ from tests.support.wire import Struct
 pytestmark = pytest.mark.browser
 
 PROPERTIES = {
+    "group.share.max.record.lock.duration.ms": "600000",
+    "group.share.record.lock.duration.ms": "600000",  # a share consumer holds records throughout a test
     **SHARED_PROPERTIES,
     "transaction.partition.verification.enable": "false",  # lets a transaction hang
     "transaction.max.timeout.ms": "900000",
