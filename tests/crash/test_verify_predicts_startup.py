@@ -26,7 +26,7 @@ from odradek.storage.errors import StorageError
 from odradek.testing._server import load_embedded_config
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess
-from tests.support.corruption import batch_positions, flip_bits
+from tests.support.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.damage import (
     EVENTS,
     LOGS,
@@ -87,6 +87,17 @@ def test_repair_skips_the_offsets_of_a_damaged_last_batch_only_if_startup_keeps_
     config.write_text(policy)
     status, changes = repair(root, "--execute", "--config", config)
     assert (status, len(reported_offsets(changes, "lost", EVENTS))) == (0, lost_count)
+
+
+def test_repair_skips_the_offsets_of_a_last_batch_with_a_valid_crc_and_malformed_records(
+    images: dict[str, Image], rng: random.Random, tmp_path: Path
+) -> None:
+    image = with_flush_evidence(images, "none", rng)
+    name, _, batch = locate_batches(image, EVENTS)[-1]
+    root = write_image(tmp_path / "data", image)
+    patch_batch(root / name, len(batch_positions(image[name])) - 1, batches.HEADER_SIZE, b"\x7e")
+    status, changes = repair(root, "--execute")
+    assert (status, reported_offsets(changes, "lost", EVENTS)) == (0, set(range(batch.base_offset, batch.next_offset)))
 
 
 @pytest.mark.parametrize("name", ["flushed-offset", f"{0:020}.index", "../first-flushes", "../.kafka_cleanshutdown"])

@@ -257,6 +257,8 @@ class LogRepair:
         if not is_readable or (checker.malformed_offsets and self.context.content_type is LogContentType.METADATA):
             reason = findings.to_list()[0].description
             self._damage.append(DamagedRange(position, len(data), self.end_offset, None, reason, header))
+            if self._kept_end_offset is not None:  # startup does not check records, so it keeps this batch
+                self._kept_end_offset = max(self._kept_end_offset, header.next_offset)
             return
         if self._damage and self.end_offset == min(self.segments):
             self.epoch = max(header.partition_leader_epoch, 0)
