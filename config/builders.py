@@ -143,15 +143,14 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
         InvalidConfig: A log directory is listed more than once.
     """
     log_dirs = _resolve_log_dirs(resolver)
-    is_clustered = bool(resolver.get("odradek.cluster.postgres.url"))
-    metadata_log_dir = None if is_clustered else resolver.get("metadata.log.dir")
+    metadata_log_dir = None if resolver.is_clustered else resolver.get("metadata.log.dir")
     return read_config(
         BrokerConfig,
         resolver,
         log_dirs=log_dirs,
         metadata_log_dir=log_dirs[0] if metadata_log_dir is None else os.path.abspath(metadata_log_dir),
         metadata_log_segment_bytes=_metadata_segment_bytes(resolver),
-        is_tiering_enabled=not is_clustered
+        is_tiering_enabled=not resolver.is_clustered
         and bool(resolver.get("remote.log.storage.system.enable") and resolver.get("odradek.object.store.url")),
     )
 

@@ -124,9 +124,8 @@ def validate_static_config(
         name: value for name, value in _apply_defaults(configured, defaults).items() if name not in _DYNAMIC_ONLY_KEYS
     }
     resolver = ConfigResolver(static_values)
-    is_clustered = bool(resolver.get("odradek.cluster.postgres.url"))
     try:
-        if is_clustered:
+        if resolver.is_clustered:
             warnings += _check_cluster_mode(resolver)
         else:
             _check_roles(resolver)
@@ -144,7 +143,7 @@ def validate_static_config(
         )
     if re.search(r",\s*User:", resolver.get("super.users") or ""):
         warnings.append("super.users has a principal that contains ',User:'; separate principals with semicolons")
-    if (factor := resolver.get("default.replication.factor")) > 1 and not is_clustered:
+    if (factor := resolver.get("default.replication.factor")) > 1 and not resolver.is_clustered:
         warnings.append(
             f"default.replication.factor is {factor}, but there is only one broker, so topics cannot be created "
             "automatically or with the default replication factor; set it to 1"

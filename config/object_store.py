@@ -42,7 +42,7 @@ def check_tiered_storage(resolver: ConfigResolver) -> list[str]:
     """
     if url := resolver.get(_URL):
         check_object_store_url(url)
-    if resolver.get(_POSTGRES_URL):
+    if resolver.is_clustered:
         if not url:
             raise InvalidConfig(f"{_POSTGRES_URL} requires {_URL}: {_URL_FORMS}")
     elif not resolver.get(_ENABLE):

@@ -92,6 +92,11 @@ class ConfigResolver:
         broker_layer, default_layer = (layers.get(source, current) for source, current in self._layers[:2])
         return ConfigResolver(self.static, broker_layer, default_layer)
 
+    @property
+    def is_clustered(self) -> bool:
+        """Whether the config selects cluster mode."""
+        return bool(self.get("odradek.cluster.postgres.url"))
+
     def get(self, name: str) -> Any:
         """Return a key's parsed effective value at the broker level.
 

@@ -322,7 +322,7 @@ def _check_compaction_lags(min_ms: int, max_ms: int) -> None:
 
 def _check_remote_storage(values: Mapping[str, str], resolver: ConfigResolver) -> None:
     # The key has no effect in a cluster, but an imported topic may have it, and an export may keep it.
-    if not (resolver.get("remote.log.storage.system.enable") or resolver.get("odradek.cluster.postgres.url")):
+    if not (resolver.get("remote.log.storage.system.enable") or resolver.is_clustered):
         raise InvalidConfig(
             "Tiered Storage functionality is disabled in the broker. "
             "Topic cannot be configured with remote log storage. "

@@ -384,7 +384,6 @@ class BrokerConfig(NamedTuple):
     allow_unsupported: tuple[str, ...] = key("odradek.allow.unsupported")
     is_tiering_enabled: bool = False
     """Whether a single node has both remote.log.storage.system.enable and odradek.object.store.url set."""
-    is_clustered: bool = key("odradek.cluster.postgres.url", bool)
     telemetry_max_bytes: int = key("telemetry.max.bytes")
     http_listener: tuple[str, int] | None = key("odradek.http.listener", _parse_http_listener)
     logger_levels: tuple[tuple[str, str], ...] = key("odradek.logger.levels", _parse_logger_levels)
@@ -533,7 +532,7 @@ def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> 
             for attribute, name in _LOG_KEYS_BY_FIELD.items()
         }
     )
-    if resolver.get("odradek.cluster.postgres.url"):
+    if resolver.is_clustered:
         inherited = replace(inherited, is_cache=True, **_CACHE_FIELDS)
     return apply_topic_overrides(inherited, resolver, overrides)
 

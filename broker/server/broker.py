@@ -113,7 +113,7 @@ class Broker:
 
     def _create_mode(self) -> BrokerMode:
         runtime, while_disk_blocked = self._runtime, self._reject_blocked_requests
-        if not runtime.config.is_clustered:
+        if not runtime.static_resolver.is_clustered:
             return SingleNodeMode(runtime=runtime, shutdown=self, while_disk_blocked=while_disk_blocked)
         from odradek.broker.server.cluster import ClusterMode
 

@@ -39,7 +39,7 @@ def run(action: str, arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     # The warnings would describe a cluster member, for example that it ignores metadata.log.dir.
     resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_MIGRATE, print_warnings=False)
-    if not resolver.get("odradek.cluster.postgres.url"):
+    if not resolver.is_clustered:
         parser.error("the config must set odradek.cluster.postgres.url and odradek.object.store.url")
     try:
         text, fields = _migrate(action, resolver)

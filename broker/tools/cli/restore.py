@@ -73,7 +73,7 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_RESTORE)
     config = build_broker_config(resolver)
-    if config.is_clustered or any(os.path.exists(os.path.join(path, CLUSTER_CACHE_FILE)) for path in config.log_dirs):
+    if resolver.is_clustered or any(os.path.exists(os.path.join(path, CLUSTER_CACHE_FILE)) for path in config.log_dirs):
         reason = "the log directories of a cluster member are a cache; restore its PostgreSQL database instead"
         raise CommandError(reason, status=EXIT_CANNOT_RESTORE)
     url = resolver.get("odradek.object.store.url")

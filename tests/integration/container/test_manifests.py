@@ -101,12 +101,13 @@ def test_kubernetes_ports_and_probes_match_config(manifests: dict[str, Any], pod
 
 
 def test_kubernetes_grace_period_and_volumes(manifests: dict[str, Any], pod: Any, tmp_path: Path) -> None:
-    config = build_broker_config(load_pod_config(tmp_path, manifests).resolver)
+    resolver = load_pod_config(tmp_path, manifests).resolver
+    config = build_broker_config(resolver)
     assert pod["spec"]["terminationGracePeriodSeconds"] * 1000 > config.shutdown_timeout_ms
     mounts = {mount["name"]: mount["mountPath"] for mount in pod["spec"]["containers"][0]["volumeMounts"]}
     claims = {claim["metadata"]["name"] for claim in manifests["StatefulSet"]["spec"].get("volumeClaimTemplates", ())}
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
-    assert claims == (set() if config.is_clustered else {"data"}) and mounts.keys() == claims | volumes
+    assert claims == (set() if resolver.is_clustered else {"data"}) and mounts.keys() == claims | volumes
     assert all(path.startswith(mounts["data"] + "/") for path in config.log_dirs), (
         "log.dirs must be a subdirectory, because the volume root contains lost+found"
     )
@@ -154,7 +155,7 @@ def test_kubernetes_cluster_pods_are_distinct_brokers(tmp_path: Path) -> None:
     assert budget["selector"] == stateful_set["selector"] and budget["maxUnavailable"] < stateful_set["replicas"]
     for ordinal in range(stateful_set["replicas"]):
         resolver = load_pod_config(tmp_path, manifests, ordinal).resolver
-        assert (build_broker_config(resolver).node_id, build_broker_config(resolver).is_clustered) == (ordinal, True)
+        assert (build_broker_config(resolver).node_id, resolver.is_clustered) == (ordinal, True)
         assert build_network_config(resolver).listeners[0].advertised_host == f"odradek-{ordinal}.odradek"
 
 
@@ -164,7 +165,7 @@ def test_compose_cluster_config_matches_image(tmp_path: Path, node_id: int) -> N
     service, postgres = compose["services"][f"broker-{node_id}"], compose["services"]["postgres"]
     resolver = load_image_config(tmp_path, environment=service["environment"]).resolver
     network, broker = build_network_config(resolver), build_broker_config(resolver)
-    assert (broker.node_id, broker.is_clustered) == (node_id, True)
+    assert (broker.node_id, resolver.is_clustered) == (node_id, True)
     host, internal = network.listeners
     assert f"127.0.0.1:{host.advertised_port}:{host.port}" in service["ports"]
     assert (internal.name, internal.advertised_host) == (network.inter_broker_listener_name, f"broker-{node_id}")
