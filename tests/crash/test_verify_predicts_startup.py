@@ -76,9 +76,9 @@ def test_bit_flip_after_a_crash_is_an_error_unless_startup_truncates_it(
         assert (EVENTS in broker.http_get("/healthz")) == (action == "keep")
 
 
-@pytest.mark.parametrize(("policy", "lost_count"), [("", 0), ("log.flush.interval.ms=1000", 3)])
-def test_repair_skips_the_offsets_of_a_damaged_last_batch_only_if_startup_keeps_it(
-    images: dict[str, Image], policy: str, lost_count: int, rng: random.Random, tmp_path: Path
+@pytest.mark.parametrize("policy", ["", "log.flush.interval.ms=1000"])
+def test_repair_skips_the_offsets_of_a_damaged_last_batch_whatever_the_flush_policy(
+    images: dict[str, Image], policy: str, rng: random.Random, tmp_path: Path
 ) -> None:
     image = with_flush_evidence(images, "none", rng)
     name, position, _ = locate_batches(image, EVENTS)[-1]
@@ -86,7 +86,7 @@ def test_repair_skips_the_offsets_of_a_damaged_last_batch_only_if_startup_keeps_
     flip_bits(root / name, position + batches.HEADER_SIZE + 8)
     config.write_text(policy)
     status, changes = repair(root, "--execute", "--config", config)
-    assert (status, len(reported_offsets(changes, "lost", EVENTS))) == (0, lost_count)
+    assert (status, len(reported_offsets(changes, "lost", EVENTS))) == (0, 3)
 
 
 def test_repair_skips_the_offsets_of_a_last_batch_with_a_valid_crc_and_malformed_records(

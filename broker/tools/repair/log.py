@@ -231,9 +231,7 @@ class LogRepair:
         if not self._damage or self._damage[0].reason == UNUSED_SPACE:
             return end_offset
         damage, end_offset = self._damage[0], max(end_offset, self._high_watermark)
-        if self._kept_end_offset is not None:
-            return end_offset
-        # Startup cannot establish the log end offset, so overestimate it.
+        # Overestimate, because the broker may have had a flush policy that this tool has not been given.
         is_metadata = self.context.content_type is LogContentType.METADATA  # never compressed
         max_count = damage.size * (1 if is_metadata else _MAX_RECORDS_PER_BYTE)
         if (header := damage.header) is not None:  # a complete batch may have been flushed after the last checkpoint
