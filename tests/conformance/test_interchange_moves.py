@@ -73,10 +73,13 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
     assert partition_dir_names(dir_b, "t") == ["t-0"]
 
 
-@pytest.mark.parametrize(
-    "clean", sampled([pytest.param(True, id="SIGTERM"), pytest.param(False, id="SIGKILL")], one_in=2)
-)
-@pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
+def with_broker_pairs(*cases: object) -> list[tuple[object, ...]]:
+    """Combine cases with the first and second broker. The sample has every case and every pair."""
+    pairs = [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")]
+    return sampled(((*pair, case) for case in cases for pair in pairs), one_in=2)
+
+
+@pytest.mark.parametrize(("first", "second", "clean"), with_broker_pairs(True, False))
 def test_interrupted_move_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, clean: bool
 ) -> None:
@@ -118,8 +121,7 @@ def _crash_before_renames(dir_a: Path, dir_b: Path) -> None:
     _crash_between_renames(dir_a, dir_b)
 
 
-@pytest.mark.parametrize("state", sampled([_crash_between_renames, _crash_before_renames], one_in=2))
-@pytest.mark.parametrize(("first", "second"), [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")])
+@pytest.mark.parametrize(("first", "second", "state"), with_broker_pairs(_crash_between_renames, _crash_before_renames))
 def test_interrupted_future_log_promotion_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]
 ) -> None:
