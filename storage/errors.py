@@ -48,9 +48,6 @@ class OffsetOutOfRange(StorageError, code=ErrorCode.OFFSET_OUT_OF_RANGE):
 
     def __init__(self, requested_offset: int, log_start_offset: int, log_end_offset: int) -> None:
         super().__init__(f"offset {requested_offset} is outside [{log_start_offset}, {log_end_offset}]")
-        self.requested_offset = requested_offset
-        self.log_start_offset = log_start_offset
-        self.log_end_offset = log_end_offset
 
 
 class StorageFailure(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
@@ -134,8 +131,6 @@ class IndexTooSmall(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
 
     def __init__(self, index_bytes: int, needed_bytes: int) -> None:
         super().__init__(f"segment.index.bytes={index_bytes} is too small for a new segment: {needed_bytes} are needed")
-        self.index_bytes = index_bytes
-        self.needed_bytes = needed_bytes
 
 
 class CorruptSnapshot(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
@@ -154,8 +149,6 @@ class InconsistentTopicId(StorageError, code=ErrorCode.INCONSISTENT_TOPIC_ID):
     def __init__(self, path: str, expected: bytes, found: bytes) -> None:
         super().__init__(f"{path} holds topic id {found.hex()}, expected {expected.hex()}")
         self.path = path
-        self.expected = expected
-        self.found = found
 
 
 class AppendRejected(StorageError):
@@ -217,7 +210,6 @@ class RecordListTooLarge(AppendRejected, code=ErrorCode.RECORD_LIST_TOO_LARGE):
             f"maximum configured segment size of {limit_bytes}"
         )
         self.size_bytes = size_bytes
-        self.limit_bytes = limit_bytes
 
 
 class UnsupportedCompression(AppendRejected, code=ErrorCode.UNSUPPORTED_COMPRESSION_TYPE):

@@ -13,13 +13,9 @@ class StorageStats:
 
     __slots__ = (
         "appended_batches",
-        "appended_bytes",
         "damaged_partitions",
         "deleted_bytes",
         "deleted_segments",
-        "duplicate_batches",
-        "flush_ns",
-        "flushes",
         "had_transactions",
         "observe_delivery_lateness",
         "producer_ids",
@@ -29,24 +25,16 @@ class StorageStats:
         "rolled_segments",
         "scanned_bytes",
         "scrubbed_bytes",
-        "truncated_bytes",
-        "truncations",
     )
 
     def __init__(self) -> None:
         self.appended_batches = 0
-        self.appended_bytes = 0
-        self.duplicate_batches = 0
         self.rolled_segments = 0
         self.recovered_segments = 0
-        self.truncated_bytes = 0  # corrupt or partially written data that recovery removed from the end of logs
         self.scanned_bytes = 0  # read by recovery
-        self.truncations = 0
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
         self.producer_ids = ResourceLimit()  # replaced by the broker before logs are loaded
-        self.flushes = 0
-        self.flush_ns = 0
         self.restored_batches = 0
         self.scrubbed_bytes = 0
         self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since
@@ -66,7 +54,6 @@ class StorageStats:
         """
         self.recovered_segments += progress.recovered_segments
         self.scanned_bytes += progress.scanned_bytes
-        self.truncated_bytes += progress.truncated_bytes
 
     def record_damage(self, loaded: StorageStats) -> None:
         """Add the damage that was found or repaired while a log was loaded with its own counters, `loaded`."""
@@ -95,7 +82,7 @@ class LoadProgress:
 
     def __init__(self) -> None:
         self.scanned_bytes = 0  # read by recovery
-        self.truncated_bytes = 0
+        self.truncated_bytes = 0  # corrupt or partially written data that recovery removed from the end of logs
         self.recovered_segments = 0
         self.is_loading = False
         self.remaining_segments = 0  # segments that still need recovery in the log that is being loaded

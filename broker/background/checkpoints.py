@@ -8,7 +8,6 @@ This module also schedules the purge, which unlinks deleted logs and segments on
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -29,8 +28,6 @@ from odradek.storage.segment.names import (
     LOG_START_CHECKPOINT,
     RECOVERY_POINT_CHECKPOINT,
 )
-
-logger = logging.getLogger(__name__)
 
 CHECKPOINT_POOL = "checkpoints"
 

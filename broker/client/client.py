@@ -146,7 +146,6 @@ class ClusterClient:
         *,
         broker: int | None = None,
         get_error_codes: Callable[[Any], Sequence[int]] = top_level_error_codes,
-        max_version: int | None = None,
     ) -> Any:
         """Like `request`, but retry while every error code in the response is retriable.
 
@@ -156,14 +155,13 @@ class ClusterClient:
             message: The request.
             broker: Target broker id. None means any broker.
             get_error_codes: Extracts the error codes from a response.
-            max_version: Highest API version to use. None means the latest common version.
 
         Returns:
             The last response, which may still contain errors.
         """
         backoff = self.new_backoff()
         while True:
-            response = self.request(message, broker=broker, max_version=max_version)
+            response = self.request(message, broker=broker)
             error_codes = get_error_codes(response)
             if not error_codes or not all(map(_should_retry_code, error_codes)) or not backoff.can_retry():
                 return response

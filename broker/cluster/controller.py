@@ -12,7 +12,6 @@ records. Notifications and heartbeats wake it up.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -53,8 +52,6 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import Clock, Rng
-
-logger: Final = logging.getLogger(__name__)
 
 R = TypeVar("R")
 

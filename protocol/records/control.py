@@ -3,14 +3,14 @@
 A control record's key is an int16 version and an int16 type. Readers skip unknown types.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
-from odradek.protocol.records.builder import RecordTuple, build_batch
+from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.record import iter_records
 
@@ -163,25 +163,4 @@ def build_marker(
         producer_epoch=producer_epoch,
         is_transactional=True,
         is_control=True,
-    )
-
-
-def build_control_batch(
-    records: Sequence[tuple[ControlRecordType, bytes]],
-    *,
-    timestamp: int,
-    base_offset: int = 0,
-    leader_epoch: int = NO_LEADER_EPOCH,
-) -> bytearray:
-    """Build a control batch for the metadata log.
-
-    Args:
-        records: (type, encoded value) pairs.
-        timestamp: Epoch milliseconds.
-        base_offset: Offset of the first record.
-        leader_epoch: Quorum leader epoch, or -1.
-    """
-    control_records: list[RecordTuple] = [(encode_control_key(record_type), value) for record_type, value in records]
-    return build_batch(
-        control_records, base_offset=base_offset, timestamp=timestamp, leader_epoch=leader_epoch, is_control=True
     )

@@ -23,8 +23,6 @@ class RecordBodyTooLarge(RecordsError):
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"a compressed record of {size_bytes} bytes exceeds the configured limit of {limit_bytes}")
-        self.size_bytes = size_bytes
-        self.limit_bytes = limit_bytes
 
 
 class DecompressedTooLarge(RecordsError):
@@ -36,7 +34,6 @@ class DecompressedTooLarge(RecordsError):
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(f"decompressed records exceed {limit_bytes} bytes")
-        self.limit_bytes = limit_bytes
 
 
 class InlineLimitExceeded(Exception):

@@ -22,6 +22,3 @@ class DuplicateLog(StorageError):
             f"Duplicate log directories for topic-partition {tp} found: {first_path} and {second_path}; "
             "remove the one that should not be served"
         )
-        self.tp = tp
-        self.first_path = first_path
-        self.second_path = second_path

@@ -387,9 +387,7 @@ class LogAppender:
         offsets.log_end_offset = last_offset + 1
         if delivery is not None:
             delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
-        stats = state.stats
-        stats.appended_batches += 1
-        stats.appended_bytes += size
+        state.stats.appended_batches += 1
         if segment_size + size >= segment.writeback_threshold:
             state.on_writeback_due()
         append_time = max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
@@ -452,7 +450,6 @@ class LogAppender:
         if state.delivery is not None:
             state.delivery.invalidate_largest_timestamp()
         state.stats.appended_batches += len(batch_set.batches)
-        state.stats.appended_bytes += batch_set.size
         if segment.log.size >= segment.writeback_threshold:
             state.on_writeback_due()
         return batch_set
@@ -470,7 +467,6 @@ class LogAppender:
 
     def _duplicate_result(self, duplicate: BatchMetadata) -> AppendResult:
         state = self._state
-        state.stats.duplicate_batches += 1
         append_time = duplicate.timestamp if state.config.is_log_append_time else NO_TIMESTAMP
         return AppendResult(
             duplicate.first_offset,

@@ -359,7 +359,6 @@ class LogDurability:
         if plan.removed_roll_markers:
             state.forget_roll_markers(plan.removed_roll_markers)
         state.last_flush_ms = state.clock.now_ms()
-        state.stats.flushes += 1
         for segment, size in plan.segment_sizes:
             state.track_synced_pages(segment, size)
 
@@ -384,14 +383,12 @@ class LogDurability:
         plan = self.plan_flush()
         if plan is None:
             return
-        start_ns = state.clock.monotonic_ns()
         try:
             plan.run()
         except StorageFailure:
             self.on_flush_failed(plan)
             raise
         self._complete_flush(plan)
-        state.stats.flush_ns += state.clock.monotonic_ns() - start_ns
 
     def plan_writeback(self) -> WritebackPlan | None:
         """Plan an fsync of the active `.log` if its writeback window is full, and start the next window.

@@ -143,10 +143,6 @@ class LeaderEpochCache:
                 return epoch
         return NO_EPOCH
 
-    def earliest(self) -> tuple[int, int] | None:
-        """Return the first (epoch, start offset)."""
-        return self._entries[0] if self._entries else None
-
     def entries(self) -> list[tuple[int, int]]:
         """Return all (epoch, start offset) pairs, ascending."""
         return list(self._entries)

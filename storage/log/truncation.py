@@ -71,7 +71,6 @@ def truncate_to(state: LogState, offset: int) -> bool:
         state.fs.sync_dir(state.path)
     _record_truncation(state, offsets.recovery_point)
     state.is_dir_dirty = True
-    state.stats.truncations += 1
     state.truncation_count += 1
     state.on_truncated(offset)
     logger.info("truncated topic=%s partition=%d offset=%d dir=%s", *state.tp, offset, state.path)
@@ -149,6 +148,5 @@ def truncate_fully(
         state.producers.load(decode_snapshot(history.snapshot), offset=offset, now_ms=state.clock.now_ms())
         state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     state.is_dir_dirty = True
-    state.stats.truncations += 1
     state.truncation_count += 1
     state.on_truncated(offset)

@@ -9,7 +9,6 @@ does not block the worker. A failed move is retried after replica.fetch.backoff.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -27,8 +26,6 @@ MIN_CHUNK_BYTES = 4096
 
 MAX_WAIT_SECONDS = 10.0
 """Bounds a throttle wait so that a stalled move still logs its progress."""
-
-logger = logging.getLogger(__name__)
 
 
 class MoveThrottle:

@@ -98,11 +98,6 @@ class LogHydrator:
         self.downloaded_bytes = 0
         self.failure_count = 0
 
-    @property
-    def pending_count(self) -> int:
-        """The number of partitions that are being hydrated or are waiting for it."""
-        return len(self._in_progress)
-
     def start(self) -> None:
         """Start hydrating in the background."""
         self._context.tasks.spawn("hydration", self._scan_periodically())

@@ -35,7 +35,6 @@ OFFSET_VALUE_VERSION_WITH_EXPIRY: Final = 1
 GROUP_VALUE_VERSION: Final = 3
 
 NO_TIMESTAMP: Final = -1
-NO_LEADER_EPOCH: Final = -1
 NO_RECORD_OFFSET: Final = -1
 
 _new_tuple: Final = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.

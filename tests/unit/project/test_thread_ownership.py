@@ -21,7 +21,7 @@ OLD, NEW = TopicPartition("old", 0), TopicPartition("new", 0)
 CHANGES = {
     "create a log": lambda logs: logs.create(NEW, None, LogConfig()),
     "delete a log": lambda logs: logs.delete(OLD),
-    "assign an attribute": lambda logs: setattr(logs.stats, "flushes", 1),
+    "assign an attribute": lambda logs: setattr(logs.stats, "scrubbed_bytes", 1),
     "add to a set": lambda logs: logs.stats.damaged_partitions.add(OLD),
     "append to a list": lambda logs: logs.deleted_logs.schedule(0, logs.dirs[0], "path"),
     "change a compiled object": lambda logs: logs.logs[OLD].on_log_start_checkpointed(0),

@@ -16,7 +16,6 @@ from odradek.protocol.records.builder import assemble_batch, build_batch
 from odradek.protocol.records.control import (
     ControlRecordType,
     EndTxnMarker,
-    build_control_batch,
     build_marker,
     encode_control_key,
     parse_control_type,
@@ -157,8 +156,13 @@ def test_control_types_are_read_and_unknown_ones_skipped():
     for invalid_key in (None, b"\0\0\0", b"\xff\xff\0\0"):
         with pytest.raises(InvalidBatch):
             parse_control_type(invalid_key)
-    batch = build_control_batch(
-        [(ControlRecordType.LEADER_CHANGE, b"value"), (ControlRecordType.SNAPSHOT_HEADER, b"")], timestamp=1
+    batch = build_batch(
+        [
+            (encode_control_key(ControlRecordType.LEADER_CHANGE), b"value"),
+            (encode_control_key(ControlRecordType.SNAPSHOT_HEADER), b""),
+        ],
+        timestamp=1,
+        is_control=True,
     )
     header = parse_header(batch)
     assert header.is_control and not header.is_transactional and header.record_count == 2

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from odradek.protocol.records.batch import DELETE_HORIZON_BIT
-from odradek.protocol.records.control import ControlRecordType, build_control_batch, build_marker
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import ControlRecordType, build_marker, encode_control_key
 from odradek.storage.types import AppendOrigin
 from tests.support.sim.compaction import clean
 from tests.unit.storage.compaction.conftest import COMPACT
@@ -153,7 +154,8 @@ def test_marker_with_latest_producer_epoch_is_retained(open_log, put, append_tra
 
 def test_unknown_control_records_are_retained(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
-    batch = build_control_batch([(ControlRecordType.LEADER_CHANGE, b"some value")], timestamp=clock.now_ms())
+    key = encode_control_key(ControlRecordType.LEADER_CHANGE)
+    batch = build_batch([(key, b"some value")], timestamp=clock.now_ms(), is_control=True)
     log.append(batch, leader_epoch=0, origin=AppendOrigin.RAFT)
     put(log, (b"a", b"1"), roll=True)
     put(log, (b"z", b"z"))
