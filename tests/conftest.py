@@ -143,6 +143,13 @@ def rng(seed: int, request: pytest.FixtureRequest) -> random.Random:
     return random.Random(f"{seed}/{request.node.nodeid}")
 
 
+@pytest.fixture
+def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip real fsyncs; CrashFS tracks durability itself."""
+    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
+    monkeypatch.setattr(os, "fsync", lambda fd: None)
+
+
 def _check_and_close(brokers: list[BrokerProcess]) -> None:
     for broker in brokers:
         broker.close()

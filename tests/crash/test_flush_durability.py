@@ -32,16 +32,11 @@ from tests.support.sim.logs import (
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import SEED, sized
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=4 * SIZE, index_interval_bytes=10 * SIZE, segment_index_bytes=1200)
 SEEDS = range(SEED, SEED + sized(20, full=60))
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class SimulatedDisk:

@@ -28,19 +28,14 @@ from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, offset
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import SEED, sampled
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=6 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=1200)
 SEEDS_PER_CALL = 3
 BLOCK_BYTES = 32  # smaller than a batch, so that most writes begin and end inside of one
 CHECKPOINT = "recovery-point-offset-checkpoint"
 LOG_STARTS = "log-start-offset-checkpoint"
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class Guarantees:

@@ -7,7 +7,6 @@ model, and the simulation continues.
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
 from collections.abc import Callable, Sequence
@@ -23,6 +22,8 @@ from tests.support.sim.crash_fs import SimulatedCrash
 from tests.support.sim.log_checks import check_log
 from tests.support.sim.log_simulation import CONFIG, LogSimulation
 from tests.support.sweeps import sampled
+
+pytestmark = pytest.mark.usefixtures("no_fsync")
 
 SCRIPT = [
     *[log_steps.append, log_steps.append_idempotent, log_steps.append_transactional, log_steps.append_transactional]
@@ -91,13 +92,6 @@ POST_CRASH_SCRIPT = (
     log_steps.flush,
     log_restarts.kill,
 )
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 def start_simulation(root: Path, seed: int, *, is_direct: bool, is_deferring: bool) -> LogSimulation:

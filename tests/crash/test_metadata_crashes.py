@@ -26,19 +26,14 @@ from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import SEED, sampled
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 VOTER = Voter(1, b"directory of one")
 TP = TopicPartition("__cluster_metadata", 0)
 CONFIG = LogConfig(segment_bytes=700, segment_index_bytes=1200, retention_ms=-1, file_delete_delay_ms=0)
 RETAIN_NOTHING = MetadataRetention(max_bytes=0, max_ms=-1)
 SEEDS_PER_CALL = 2
 ROUNDS, TOPICS_PER_ROUND = 4, 5
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class MetadataSimulation:

@@ -37,19 +37,14 @@ from tests.support.sim.moves import begin_move, catch_up
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sampled
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 SEEDS = range(4)
 TP = TopicPartition("t", 0)
 TOPIC_ID = bytes(range(16))
 CONFIG = LogConfig(segment_bytes=3 * len(batch()), segment_index_bytes=120, file_delete_delay_ms=0)
 DIR_NAMES = ("a", "b", "c")
 CURRENT, FUTURE = "t-0", "-future"
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class FailingPromotion(CrashFS):

@@ -24,21 +24,16 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from tests.support.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all
+from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all, segment_base_offsets
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sampled
+
+pytestmark = pytest.mark.usefixtures("no_fsync")
 
 SIZE = len(batch())
 CONFIG = LogConfig(segment_bytes=8 * SIZE, index_interval_bytes=SIZE, segment_index_bytes=600)
 OVERFLOW_OFFSET = 1 << 31
 SECOND_CRASHES = 3
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class Case:
@@ -133,10 +128,6 @@ def with_overflow(root: str, *, damages_index: bool = False) -> None:
     Path(segment_path(root, 0, ".txnindex")).write_bytes(b"".join(struct.pack(">hqqqq", *entry) for entry in entries))
     if damages_index:
         Path(segment_path(root, 0, ".txnindex")).write_bytes(bytes(68))
-
-
-def segment_base_offsets(log: PartitionLog) -> list[int]:
-    return sorted(int(path.stem) for path in Path(log.path).glob("*.log"))
 
 
 def contents(log: PartitionLog) -> tuple[object, ...]:

@@ -26,6 +26,8 @@ from tests.support.sim.logs import NOW, TP, append_marker, read_all
 from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import SEED, sampled
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 CONFIG = LogConfig(
     segment_bytes=700,
     segment_index_bytes=1200,
@@ -35,13 +37,6 @@ CONFIG = LogConfig(
 )
 SEEDS_PER_CALL = 2
 LOG_END = 37  # after fill()
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 def open_log(fs, root: str, *, clean: bool, end_offset: int = LOG_END) -> PartitionLog:

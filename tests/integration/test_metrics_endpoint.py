@@ -6,7 +6,7 @@ import statistics
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -29,8 +29,6 @@ SUCCESS_COUNT, TOO_LARGE_COUNT, OUT_OF_RANGE_COUNT = 100, 10, 5
 PARTITIONS = 1_000
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
 COUNTER_SUFFIXES = ("_total", "_bucket", "_count", "_sum")
-
-Series = Mapping[tuple[str, frozenset[tuple[str, str]]], float]
 
 
 class ParsedScrape:

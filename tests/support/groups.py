@@ -9,7 +9,6 @@ from tests.support.raw_client import RawClient, eventually
 from tests.support.wire import Struct
 
 RETRIABLE_COORDINATOR_ERRORS = (14, 15, 16)
-MAX_VERSIONS = {"join_group": 9, "sync_group": 5, "heartbeat": 4, "leave_group": 5}
 
 
 def find_coordinator(client: RawClient, group: str) -> None:

@@ -16,7 +16,6 @@ from tests.support import wire
 from tests.support.wire import Struct
 
 DEFAULT_TIMEOUT_S = 30.0
-ZERO_UUID = bytes(16)
 _T = TypeVar("_T")
 
 

@@ -313,11 +313,6 @@ def response_schema(api: str, version: int) -> type:
     return load_response_schema(API_KEYS[api], version)
 
 
-def encode_body(api: str, version: int, /, **values: Any) -> bytes:
-    """Write a request body."""
-    return encode_struct(request_schema(api, version), values)
-
-
 def encode_header(
     api_key: int, version: int, correlation_id: int, client_id: str | None, *, flexible: bool, tags: Mapping = {}
 ) -> bytes:

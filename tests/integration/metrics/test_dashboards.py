@@ -13,7 +13,6 @@ import pytest
 from odradek.broker.monitoring.collectors.registry import list_metrics
 from tests.support import grafana
 
-ROOT = Path(__file__).resolve().parents[3]
 DASHBOARDS = grafana.dashboards()
 COLUMNS = 24
 # Metrics added by Prometheus and prometheus_client.

@@ -81,6 +81,10 @@ def file_names(log: PartitionLog) -> list[str]:
     return sorted(os.listdir(log.path))
 
 
+def segment_base_offsets(log: PartitionLog) -> list[int]:
+    return [int(name[:-4]) for name in file_names(log) if name.endswith(".log")]
+
+
 def fill(log: PartitionLog, timestamps: Iterable[int]) -> None:
     """Append one batch per timestamp."""
     for timestamp in timestamps:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -111,6 +111,13 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
+
+
+@pytest.fixture
+async def controller(node: Node) -> AsyncIterator[QuorumController]:
+    controller = await node.start()
+    yield controller
+    await controller.close()
 
 
 @pytest.fixture

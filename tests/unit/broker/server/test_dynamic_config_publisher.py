@@ -18,8 +18,6 @@ from odradek.config.views import AlterLogDirsConfig, MetricsConfig
 from odradek.storage.errors import StorageFailure
 from tests.support.partition_host import NODE_ID, PartitionHost
 
-CORDONED = "cordoned.log.dirs"
-
 
 class Harness:
     """A config publisher with two log directories, a and b."""

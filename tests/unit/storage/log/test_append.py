@@ -27,14 +27,11 @@ from tests.support.sim.logs import (
     offset_for_timestamp,
     read_all,
     read_base_offsets,
+    segment_base_offsets,
 )
 from tests.support.sim.rng import SeededRng
 
 BATCH_SIZE = len(batch())
-
-
-def segment_base_offsets(log) -> list[int]:
-    return [int(name[:-4]) for name in file_names(log) if name.endswith(".log")]
 
 
 def test_append_assigns_offset_and_epoch_and_preserves_crc(open_log):

@@ -12,13 +12,17 @@ from odradek.protocol.records.record import iter_records
 from odradek.storage.errors import InvalidRecord, RecordListTooLarge
 from odradek.storage.log.state import segment_jitter_ms
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, batch, batch_headers, file_names, offset_for_timestamp, read_all
+from tests.support.sim.logs import (
+    NOW,
+    append,
+    batch,
+    batch_headers,
+    offset_for_timestamp,
+    read_all,
+    segment_base_offsets,
+)
 
 APPEND_TIME = {"message_timestamp_type": "LogAppendTime"}
-
-
-def segment_base_offsets(log) -> list[int]:
-    return [int(name[:-4]) for name in file_names(log) if name.endswith(".log")]
 
 
 @pytest.mark.parametrize("field", [field.name for field in fields(LogConfig)])

@@ -21,8 +21,6 @@ from tests.support.batches import legacy_message
 from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
 from tests.support.sim.logs import NOW, TP, append, batch_headers, offset_for_timestamp, offset_of_max_timestamp
 
-ENTRIES = {key: len(data) for key, data in GOLDEN.items()}
-
 
 def split_messages(data: bytes) -> list[bytes]:
     """Split a message set into its top-level messages."""

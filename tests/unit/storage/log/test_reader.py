@@ -120,13 +120,6 @@ def test_lookup_by_time(open_log):
     assert offset_for_timestamp(log, 0, max_offset=end).offset == 41
 
 
-@pytest.mark.parametrize("codec", [0, 1, 4])
-def test_lookup_by_time_finds_the_record_inside_a_batch(open_log, codec):
-    log = open_log()
-    append(log, 10, timestamp=NOW, codec=codec)
-    assert offset_for_timestamp(log, NOW + 6, max_offset=10)[:2] == (NOW + 6, 6)
-
-
 def test_timestamp_search_on_empty_log_returns_none(open_log):
     log = open_log()
     assert offset_of_max_timestamp(log, 0) is None

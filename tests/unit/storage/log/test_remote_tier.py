@@ -35,17 +35,12 @@ from tests.support.sim.logs import (
     upload,
 )
 
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
 SIZE = len(batch())
 LATER = NOW + 10_000
 TIERED = {"remote_storage_enable": True, "local_retention_ms": 1000}
 PRODUCER = {"producer_id": 7, "producer_epoch": 0}
-
-
-@pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
-    """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 @pytest.fixture

@@ -7,14 +7,19 @@ import pytest
 from odradek.storage.errors import OffsetOutOfRange
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.retention import MAX_SEGMENTS_PER_DECISION
-from tests.support.sim.logs import NOW, append, append_marker, batch, file_names, read_base_offsets, run_retention
+from tests.support.sim.logs import (
+    NOW,
+    append,
+    append_marker,
+    batch,
+    file_names,
+    read_base_offsets,
+    run_retention,
+    segment_base_offsets,
+)
 
 BATCH_SIZE = len(batch())
 LATER = NOW + 1_000_000
-
-
-def segment_base_offsets(log) -> list[int]:
-    return [int(name[:-4]) for name in file_names(log) if name.endswith(".log")]
 
 
 def snapshots(log) -> list[int]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from odradek.broker.api.admin.cluster import ClusterAdminApi
@@ -11,16 +9,9 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.protocol.messages.describe_quorum import DescribeQuorumRequest, RequestPartitionData, RequestTopicData
 from odradek.protocol.messages.unregister_broker import UnregisterBrokerRequest
 from odradek.protocol.messages.update_features import FeatureUpdateKey, UpdateFeaturesRequest
-from tests.unit.broker.conftest import DIRECTORY_ID, NODE_ID, Node, SendRequest
+from tests.unit.broker.conftest import DIRECTORY_ID, NODE_ID, SendRequest
 
 NOW_MS = 1_700_000_000_000
-
-
-@pytest.fixture
-async def controller(node: Node) -> AsyncIterator[Controller]:
-    controller = await node.start()
-    yield controller
-    await controller.close()
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from functools import partial
 
 import pytest
@@ -30,15 +29,7 @@ from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRe
 from odradek.protocol.messages.describe_acls import DescribeAclsRequest
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
 from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
-from tests.unit.broker.conftest import Node, SendRequest
-
-
-@pytest.fixture
-async def controller(node: Node) -> AsyncIterator[Controller]:
-    controller = await node.start()
-    yield controller
-    await controller.close()
-
+from tests.unit.broker.conftest import SendRequest
 
 # --- credentials
 

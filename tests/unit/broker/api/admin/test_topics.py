@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from functools import partial
 
 import pytest
@@ -26,13 +25,6 @@ from odradek.protocol.messages.create_topics import (
 )
 from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
 from tests.unit.broker.conftest import Node, SendRequest
-
-
-@pytest.fixture
-async def controller(node: Node) -> AsyncIterator[Controller]:
-    controller = await node.start()
-    yield controller
-    await controller.close()
 
 
 @pytest.fixture

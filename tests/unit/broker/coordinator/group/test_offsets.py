@@ -13,8 +13,6 @@ from tests.support.sim.groups import GroupRig
 from tests.support.sim.members import SimMember
 from tests.support.waiting import settle
 
-MINUTE_MS = 60_000
-
 
 async def test_simple_group_expires_with_its_last_offset() -> None:
     rig = GroupRig(offsets_retention_minutes=1, offsets_retention_check_interval_ms=5000)
