@@ -196,5 +196,4 @@ def _read_if_exists(fs: FileSystem, path: str) -> bytes:
 
 
 def _parse_properties(content: bytes) -> dict[str, str]:
-    """Unlike Java, ignore trailing whitespace, which no value has unless the file was edited by hand."""
-    return {entry.key: entry.value.strip() for entry in parse_properties(content.decode("latin-1"))}
+    return {entry.key: entry.value for entry in parse_properties(content.decode("latin-1"))}

@@ -67,7 +67,7 @@ def test_meta_properties_of_both_versions_are_read(fs, tmp_path):
     properties = MetaProperties("cluster-1", 3, bytes(range(16)))
     write_meta_properties(fs, str(tmp_path), properties)
     assert read_meta_properties(fs, str(tmp_path)) == properties
-    (tmp_path / "meta.properties").write_bytes(b"#x\nversion=0\nbroker.id=7 \ncluster.id=abc \n")
+    (tmp_path / "meta.properties").write_bytes(b"#x\nversion=0\nbroker.id=7\ncluster.id=abc\n")
     assert read_meta_properties(fs, str(tmp_path)) == MetaProperties("abc", 7, None)
 
 
