@@ -21,6 +21,7 @@ HANDED_OVER = {
     "BatchUpload",
     "DirectWrite",
     "FlushPlan",
+    "LoadProgress",
     "MutationCharges",
     "PendingBatchSearch",
     "RecordTimestampLookup",
@@ -79,12 +80,12 @@ EXCLUSIVE_ACCESS = {
     "DiskStallMonitor.run_startup_step.<locals>.run": (_STORAGE, "odradek.broker.partition."),
     "LogDirLoader.discover_logs": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
     "LogDirLoader.mark_in_use": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}dirs.log_dir."),
-    "LogDirLoader.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}stats.LoadProgress"),
+    "LogDirLoader.run_worker": (f"{_STORAGE}dirs.loader.",),
     "LogDirCloser.run_worker": (f"{_STORAGE}dirs.loader.", f"{_STORAGE}segment.", *_ONE_LOG),
     # A future log, between `FutureLog.begin_step` and `end_step`.
     "_run_step": _ONE_LOG,
     # Plans that open their own files, or write a segment that is not in a log yet.
-    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan.", f"{_STORAGE}stats.LoadProgress"),
+    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan."),
     "FileUpload.close": _SEGMENT_FILES,
     "FileUpload.open": _SEGMENT_FILES,
     "BatchUpload.read": _SEGMENT_FILES,
@@ -101,4 +102,7 @@ EXCLUSIVE_ACCESS = {
     "PosixFile.close": (f"{_STORAGE}limits.",),
     "PosixFile.unpin": (f"{_STORAGE}limits.",),
 }
-"""For each function, the prefixes of the qualified class names whose objects it may change."""
+"""For each function, the prefixes of the qualified class names whose objects it may change.
+
+A compiled function has no stack frame, so its entry applies only with ODRADEK_PURE=1.
+"""

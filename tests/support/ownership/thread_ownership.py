@@ -18,7 +18,6 @@ from _thread import get_ident
 from collections import Counter, OrderedDict, defaultdict, deque
 from functools import wraps
 from importlib import _bootstrap
-from importlib.machinery import ExtensionFileLoader
 from types import ClassMethodDescriptorType, MethodDescriptorType, ModuleType
 
 from ownership_exceptions import COMPILED_STATE, EXCLUSIVE_ACCESS, HANDED_OVER, THREAD_SAFE, UNCHECKED_PACKAGES
@@ -63,11 +62,18 @@ def install() -> None:
     def load_and_instrument(spec):
         module = load(spec)
         _instrument_module(module)
+        if spec.name.startswith("odradek.") and _is_compiled(module):  # it imports the others without importlib
+            for name in sys.modules["odradek._compiled"].MODULES:
+                _instrument_module(sys.modules.get(name))
         return module
 
     _bootstrap._load_unlocked = load_and_instrument
     for module in list(sys.modules.values()):
         _instrument_module(module)
+
+
+def _is_compiled(module) -> bool:
+    return str(getattr(module, "__file__", "")).endswith(".so")
 
 
 def _instrument_module(module) -> None:
@@ -80,7 +86,7 @@ def _instrument_module(module) -> None:
         for cls in list(vars(module).values()):
             if not isinstance(cls, type) or cls.__module__ != name:
                 continue
-            if not isinstance(module.__spec__.loader, ExtensionFileLoader):
+            if not _is_compiled(module):
                 _check_attributes(cls)
             elif cls.__name__ in COMPILED_STATE:
                 _check_methods(cls)
