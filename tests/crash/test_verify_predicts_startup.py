@@ -23,6 +23,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
+from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.testing._server import load_embedded_config
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess
@@ -108,6 +109,42 @@ def test_directory_in_place_of_a_file_is_predicted(images: dict[str, Image], nam
     actions = {finding.action for finding in LogDirVerifier(PosixFileSystem(), [str(root)]).run().findings}
     loaded = start_and_stop(root, load_embedded_config({"log.dirs": str(root)}).resolver)
     assert (loaded is None) == (StartupAction.FAIL_BROKER in actions)
+
+
+def find_errors(*directories: Path, config: ConfigResolver | None = None) -> list[Finding]:
+    findings = LogDirVerifier(PosixFileSystem(), list(map(str, directories)), config=config).run().findings
+    return [finding for finding in findings if finding.is_error]
+
+
+def test_emptied_first_segment_is_an_error_after_a_crash(images: dict[str, Image], tmp_path: Path) -> None:
+    emptied = {f"{EVENTS}/{0:020}{suffix}": b"" for suffix in (".log", ".index", ".timeindex", ".txnindex")}
+    root = write_image(tmp_path / "data", images["unclean"] | emptied)
+    assert "segment-gap" in {finding.kind for finding in find_errors(root)}
+    assert repair(root, "--execute")[0] == 0
+    assert find_errors(root) == []
+
+
+@pytest.mark.parametrize("suffix", [".index", ".timeindex", None])
+def test_gap_in_a_compacted_log_is_an_error_if_an_index_refers_to_it(
+    images: dict[str, Image], suffix: str | None, tmp_path: Path
+) -> None:
+    image = {name: data for name, data in images["unclean"].items() if not name.startswith(f"{EVENTS}/")}
+    end_offset = locate_batches(images["unclean"], EVENTS)[-1][2].next_offset
+    first, last = (batches.from_values("v", base_offset=offset, timestamp=1000) for offset in (1, end_offset - 1))
+    entries = {".index": OFFSET_ENTRY.pack(2, len(first)), ".timeindex": TIME_ENTRY.pack(1001, 2)}
+    image |= {
+        "cleaner-offset-checkpoint": b"0\n1\nevents 0 %d\n" % (end_offset - 1),
+        f"{EVENTS}/{0:020}.log": first,
+        f"{EVENTS}/{0:020}.index": b"",
+        f"{EVENTS}/{0:020}.timeindex": TIME_ENTRY.pack(1000, 1),
+        f"{EVENTS}/{end_offset - 1:020}.log": last,
+    }
+    if suffix:
+        image[f"{EVENTS}/{0:020}{suffix}"] += entries[suffix]
+    root = write_image(tmp_path / "data", image)
+    assert ("segment-gap" in {finding.kind for finding in find_errors(root)}) == bool(suffix)
+    assert repair(root, "--execute")[0] == 0
+    assert find_errors(root) == []
 
 
 def with_flush_evidence(images: dict[str, Image], evidence: str, rng: random.Random) -> Image:

@@ -45,12 +45,13 @@ def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix:
 
 
 class OffsetIndexChecker:
-    """Checks a `.index` file."""
+    """Checks a `.index` file. `last_offset` is the offset in its last entry, or -1."""
 
     def __init__(self, index: IndexToCheck) -> None:
         self._index = index
         entries = read_entries(index, OFFSET_ENTRY, "index")
         self._entries = [(index.base_offset + relative_offset, position) for relative_offset, position in entries]
+        self.last_offset = self._entries[-1][0] if entries else -1
         self._next_entry_index = 0
         # The scan has reached this entry's position but not yet its offset. The two can be in different batches: for an
         # append of several batches, older Kafka versions wrote one entry with the position of the first batch and the
@@ -123,13 +124,14 @@ class OffsetIndexChecker:
 
 
 class TimeIndexChecker:
-    """Checks a `.timeindex` file."""
+    """Checks a `.timeindex` file. `last_offset` is the offset in its last entry, or -1."""
 
     def __init__(self, index: IndexToCheck) -> None:
         self._index = index
         is_entry_zero = index.data == bytes(TIME_ENTRY.size) and not index.may_be_preallocated  # valid for timestamp 0
         entries = [(0, 0)] if is_entry_zero else read_entries(index, TIME_ENTRY, "timeindex")
         self._entries = [(timestamp, index.base_offset + relative_offset) for timestamp, relative_offset in entries]
+        self.last_offset = self._entries[-1][1] if entries else -1
         self._next_entry_index = 0
         self._max_timestamp = NO_TIMESTAMP
         self._is_ordered = self._check_order()

@@ -195,6 +195,8 @@ class OffsetGap(NamedTuple):
     position: int
     expected_offset: int
     actual_offset: int
+    is_loss: bool = False
+    """Whether the gap is reported even in a compacted log."""
 
 
 class LogChecker:
@@ -213,7 +215,7 @@ class LogChecker:
         self.metadata_records: list[tuple[int, object]] = []
         self._next_offset = 0
         self._gaps: list[OffsetGap] = []
-        # If true, offset gaps are not reported. The flag is also set when a batch has fewer records than offsets,
+        # If true, offset gaps alone are not reported. The flag is also set when a batch has fewer records than offsets,
         # because only compaction creates such a batch.
         self._may_have_gaps = context.may_have_gaps
         self._is_corrupt = False
@@ -308,9 +310,8 @@ class LogChecker:
             self._findings.add_error("segment-overlap", path, description)
             self._mark_corrupt()
         else:
-            if base_offset > self._next_offset and not self._is_corrupt and self._batch_count:
-                self._gaps.append(OffsetGap("segment-gap", path, 0, self._next_offset, base_offset))
-                self._producers.check_gap(path, self._next_offset, base_offset)
+            if base_offset > self._next_offset and not self._is_corrupt:
+                self._check_gap_before(path, base_offset)
             self._create_index_checkers(base_offset, is_active=next_base_offset is None)
         self._next_offset = base_offset
         self._producers.check_snapshot_at(base_offset)
@@ -319,6 +320,18 @@ class LogChecker:
         txn_path = self._path(base_offset, TXN_INDEX_SUFFIX)
         data = self._fs.read_file(txn_path) if base_offset in self._offsets_by_extension[TXN_INDEX_SUFFIX] else None
         self._producers.check_txn_index(txn_path, base_offset, self._next_offset, data)
+
+    def _check_gap_before(self, path: str, base_offset: int) -> None:
+        """Record the gap before a segment. The index checkers must still be those of the previous segment."""
+        context, gap = self._context, range(self._next_offset, base_offset)
+        was_flushed = gap.start < context.parameters.recovery_point and not context.is_future
+        if not (self._batch_count or was_flushed):
+            return
+        # Compaction writes matching indexes. After a clean shutdown, the mismatch itself is an error.
+        is_indexed = any(index and index.last_offset in gap for index in (self._offset_index, self._time_index))
+        is_loss = was_flushed and is_indexed and context.may_have_crashed
+        self._gaps.append(OffsetGap("segment-gap", path, 0, gap.start, gap.stop, is_loss))
+        self._producers.check_gap(path, gap.start, gap.stop)
 
     def _scan_segment(self, log: LogFile, base_offset: int, next_base_offset: int | None) -> None:
         records, end_position = RecordChecker(log.path, self._context.content_type, self._findings), 0
@@ -404,7 +417,9 @@ class LogChecker:
 
     def _report_gaps(self) -> None:
         context = self._context
-        for gap in () if self._may_have_gaps else self._gaps:
+        for gap in self._gaps:
+            if self._may_have_gaps and not gap.is_loss:
+                continue
             description = f"offsets {gap.expected_offset} to {gap.actual_offset - 1} are missing"
             # A crash can undo the deletion of an old segment while the segment after it stays deleted. A resumed move
             # copies everything above the recovery point again.
