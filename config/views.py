@@ -118,6 +118,11 @@ class LogConfig:
         return self.remote_storage_enable or self.is_cache
 
     @property
+    def flushes_every_append(self) -> bool:
+        """Whether records are flushed before the high watermark passes them."""
+        return self.flush_on_append or self.flush_messages == 1
+
+    @property
     def is_delete(self) -> bool:
         """Whether time-based and size-based retention apply."""
         return "delete" in self.cleanup_policy

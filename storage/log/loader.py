@@ -347,7 +347,7 @@ def _collect_evidence(
     recorded_offset = 0 if flushed is None else flushed.offset  # has a checksum
     likely_offset = max(recovery_point, high_watermark, recorded_offset)
     # The high watermark is checkpointed more often, and does not pass records that must be flushed.
-    is_watermark_flushed = config.flush_on_append or config.flush_messages == 1 or parameters.is_recovery_point_lost
+    is_watermark_flushed = config.flushes_every_append or parameters.is_recovery_point_lost
     flushed_offset = likely_offset if is_watermark_flushed else max(recovery_point, recorded_offset)
     return FlushEvidence(
         False,

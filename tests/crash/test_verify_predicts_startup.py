@@ -24,6 +24,7 @@ from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from odradek.testing._server import load_embedded_config
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess
@@ -147,6 +148,16 @@ def test_gap_in_a_compacted_log_is_an_error_if_an_index_refers_to_it(
     assert find_errors(root) == []
 
 
+@pytest.mark.parametrize("policy", [{}, {"log.flush.interval.messages": "1"}], ids=["no policy", "every append"])
+def test_log_start_above_the_log_end_is_an_error_unless_a_power_failure_explains_it(
+    images: dict[str, Image], policy: dict[str, str], tmp_path: Path
+) -> None:
+    root = write_image(tmp_path / "data", images["unclean"] | {LOG_START_CHECKPOINT: b"0\n1\nevents 0 9999\n"})
+    config = load_embedded_config({"log.dirs": str(root), **policy}).resolver
+    errors = [(finding.kind, finding.path) for finding in find_errors(root, config=config)]
+    assert errors == [("checkpoint-offset", str(root / LOG_START_CHECKPOINT))] * len(policy)
+
+
 def with_flush_evidence(images: dict[str, Image], evidence: str, rng: random.Random) -> Image:
     """Return a directory in which only some files show what was flushed."""
     if evidence in images:
@@ -186,7 +197,7 @@ def generate_file_damage(image: Image, rng: random.Random) -> Iterator[Image]:
     for name in rng.sample(sorted(image), 10):
         yield {other: data for other, data in image.items() if other != name}
         yield image | {name: image[name][: rng.randrange(len(image[name]) + 1)]}
-    yield image | {"log-start-offset-checkpoint": b"0\n1\nevents 0 9999\n"}
+    yield image | {LOG_START_CHECKPOINT: b"0\n1\nevents 0 9999\n"}
 
 
 def start_and_stop(root: Path, resolver: ConfigResolver) -> dict[str, Any] | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -211,8 +211,17 @@ def check_checkpoint_offsets(
     findings: FindingCollector,
     *,
     all_topics_checked: bool,
+    always_flushed_logs: Collection[str],
 ) -> None:
-    """Compare the checkpoints of a directory with the logs in it."""
+    """Compare the checkpoints of a directory with the logs in it.
+
+    Args:
+        directory: The log directory.
+        results: The results for its logs.
+        findings: Receives the findings.
+        all_topics_checked: Whether `results` covers all topics.
+        always_flushed_logs: The paths of the logs that flush every append.
+    """
     existing_partitions = {log.tp for log in directory.logs}
     first_flushes = dict(
         directory.loader.recovery_points.items() - directory.checkpoints[RECOVERY_POINT_CHECKPOINT].items()
@@ -228,8 +237,11 @@ def check_checkpoint_offsets(
                 if all_topics_checked and tp not in existing_partitions:
                     findings.add_info("checkpoint-unknown", path, f"{description}, but there is no such log")
             elif offset > result.end_offset and not result.is_corrupt:
-                # Data below the recovery point must exist even after an unclean shutdown.
-                is_flushed = name in (RECOVERY_POINT_CHECKPOINT, FIRST_FLUSHES_FILE)
+                # Flushed data must exist even after an unclean shutdown. DeleteRecords does not flush, so unless every
+                # append is flushed, a power failure can leave a log that ends below its start offset.
+                is_flushed = name in (RECOVERY_POINT_CHECKPOINT, FIRST_FLUSHES_FILE) or (
+                    name == LOG_START_CHECKPOINT and result.directory in always_flushed_logs
+                )
                 is_harmless = not directory.had_clean_shutdown and not is_flushed
                 description += f", but the log ends at {result.end_offset}"
                 findings.add_error("checkpoint-offset", path, description, is_harmless=is_harmless)

@@ -307,11 +307,18 @@ class LogDirVerifier:
         self._check_log_placement()
         self._check_log_dirs_open()
         remote_tier = self._check_remote_tier(contexts)
+        always_flushed_logs = {c.directory for c in contexts if c.config.flushes_every_append and not c.is_future}
         for directory in self.log_dirs:
             results = {
                 result.tp: result for result in self._results if os.path.dirname(result.directory) == directory.path
             }
-            check_checkpoint_offsets(directory, results, self._findings, all_topics_checked=not self._topics)
+            check_checkpoint_offsets(
+                directory,
+                results,
+                self._findings,
+                all_topics_checked=not self._topics,
+                always_flushed_logs=always_flushed_logs,
+            )
         findings = sorted(self._findings.to_list(), key=lambda finding: (finding.path, finding.position or 0))
         if metadata_path is not None:
             findings = [_escalate(finding, os.path.dirname(metadata_path)) for finding in findings]
