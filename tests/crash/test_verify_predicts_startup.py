@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -26,7 +27,7 @@ from odradek.storage.errors import StorageError
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from odradek.testing._server import load_embedded_config
-from tests.support import batches, cli
+from tests.support import batches, cli, log_dirs
 from tests.support.broker import BrokerProcess
 from tests.support.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.damage import (
@@ -156,6 +157,21 @@ def test_log_start_above_the_log_end_is_an_error_unless_a_power_failure_explains
     config = load_embedded_config({"log.dirs": str(root), **policy}).resolver
     errors = [(finding.kind, finding.path) for finding in find_errors(root, config=config)]
     assert errors == [("checkpoint-offset", str(root / LOG_START_CHECKPOINT))] * len(policy)
+
+
+def test_partitions_of_a_wiped_log_directory_are_errors(tmp_path: Path) -> None:
+    first, wiped, added = directories = [tmp_path / name for name in ("first", "wiped", "added")]
+    with closing(BrokerProcess(tmp_path, log_dirs.log_dirs(first, wiped))) as broker:
+        broker.start()
+        with broker.connect() as client:
+            log_dirs.create_in(client, "events", first, wiped)
+    added.mkdir()
+    assert find_errors(*directories) == find_errors(first) == []
+    shutil.rmtree(wiped)
+    wiped.mkdir()
+    [error] = find_errors(first, wiped)
+    assert (error.path, error.action) == (str(wiped), StartupAction.FAIL_PARTITION)
+    assert "events-1" in error.description
 
 
 def with_flush_evidence(images: dict[str, Image], evidence: str, rng: random.Random) -> Image:

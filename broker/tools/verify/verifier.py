@@ -44,6 +44,7 @@ from odradek.broker.tools.verify.metadata import MetadataDirChecker, salvage_met
 from odradek.broker.tools.verify.startup import LoadOutcome, load_log, load_metadata, open_log_dirs
 from odradek.config.builders import build_broker_config
 from odradek.config.resolver import ConfigResolver
+from odradek.protocol.uuids import format_uuid
 from odradek.storage.checkpoints.metadata_files import MetaProperties
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.env.fs import FileSystem
@@ -493,18 +494,37 @@ class LogDirVerifier:
                     self._findings.add(
                         Finding(False, "stray-log", log.path, None, description, StartupAction.MARK_STRAY)
                     )
-            for tp in self._find_assigned_partitions(directory):
-                if tp not in existing_partitions and (not self._topics or tp.topic in self._topics):
+            if (properties := directory.meta_properties) and properties.directory_id:
+                for tp in self._find_missing_logs(properties.node_id, properties.directory_id, existing_partitions):
                     self._report_missing_log(directory, tp)
+        self._check_wiped_dirs(existing_partitions)
 
-    def _find_assigned_partitions(self, directory: LogDirContents) -> Iterator[TopicPartition]:
-        if (properties := directory.meta_properties) is None or properties.directory_id is None:
+    def _check_wiped_dirs(self, existing_partitions: Collection[TopicPartition]) -> None:
+        """Report the partitions of the registered directories whose place unformatted directories have taken."""
+        formatted = [directory.meta_properties for directory in self.log_dirs if directory.meta_properties]
+        unformatted = [directory.path for directory in self.log_dirs if not directory.meta_properties]
+        if not formatted or (broker := self._image.brokers.get(formatted[0].node_id)) is None:
             return
-        replica = properties.node_id, properties.directory_id
+        absent_ids = set(broker.log_dirs).difference(properties.directory_id for properties in formatted)
+        if len(absent_ids) > len(unformatted):
+            return  # only some of the broker's directories were passed
+        for directory_id in sorted(absent_ids):
+            for tp in self._find_missing_logs(broker.broker_id, directory_id, existing_partitions):
+                description = f"{tp} is assigned to directory.id {format_uuid(directory_id)}, which no directory has"
+                self._findings.add(
+                    Finding(True, "lost-log", unformatted[0], None, description, StartupAction.FAIL_PARTITION)
+                )
+
+    def _find_missing_logs(
+        self, node_id: int, directory_id: bytes, existing_partitions: Collection[TopicPartition]
+    ) -> Iterator[TopicPartition]:
+        """Yield the selected partitions that are assigned to a directory, but have no log in any directory."""
         for topic in self._image.topics_by_name.values():
             for index, partition in enumerate(topic.partitions):
-                if replica in zip(partition.replicas, partition.directories, strict=False):
-                    yield TopicPartition(topic.name, index)
+                tp = TopicPartition(topic.name, index)
+                is_assigned = (node_id, directory_id) in zip(partition.replicas, partition.directories, strict=False)
+                if is_assigned and tp not in existing_partitions and (not self._topics or tp.topic in self._topics):
+                    yield tp
 
     def _report_missing_log(self, directory: LogDirContents, tp: TopicPartition) -> None:
         description = f"{tp} is assigned to this directory but is missing"
