@@ -207,6 +207,7 @@ class _Scanner:
         self._max_epoch = max_epoch
         self._epoch = -1
         self._is_contiguous = True  # no offsets have been skipped
+        self._damaged_count = 0  # the offsets that the previous batch claims from _next_offset, if it is damaged
         self._has_seen_v2 = False
         self._window = b""
         self._window_position = 0
@@ -232,6 +233,7 @@ class _Scanner:
         if (
             batch.base_offset == self._next_offset
             and batch.leader_epoch == self._epoch
+            and not self._damaged_count
             and batch.base_offset <= batch.last_offset < self._end_offset
         ):
             self._next_offset = batch.last_offset + 1
@@ -244,6 +246,7 @@ class _Scanner:
         """Check the base offset and leader epoch of a batch that has a valid CRC."""
         following = self._batch_after(batch)
         base_offset = self._infer_base_offset(batch, following)
+        self._damaged_count = 0
         if base_offset < 0:
             return DamagedRange(batch.position, batch.size, self._next_offset, None, "wrong offset", batch.header())
         self._is_contiguous = self._is_contiguous and base_offset == self._next_offset
@@ -268,6 +271,11 @@ class _Scanner:
         expected, limit, count = self._next_offset, self._end_offset, batch.last_offset - batch.base_offset + 1
         if count <= 0:
             return -1
+        if self._damaged_count and batch.base_offset == expected:  # two batches claim this offset
+            end_offset = expected + self._damaged_count + count
+            ends = [limit, self._likely_end_offset] if following is None else [following.base_offset]
+            if end_offset in ends and end_offset <= limit:
+                return end_offset - count
         is_in_range = expected <= batch.base_offset and batch.last_offset < limit
         if following is None and not batch.is_legacy and self._is_contiguous:
             flipped = (batch.base_offset ^ expected) & ((1 << 64) - 1)
@@ -332,6 +340,9 @@ class _Scanner:
             end = end if has_records and self._is_valid_batch(end) else self._search(end)
         is_one_batch = batch is not None and position + batch.size == end <= size
         stored_header = batch.header() if batch is not None and is_one_batch else None
+        self._damaged_count = 0
+        if stored_header is not None and stored_header.base_offset == self._next_offset:
+            self._damaged_count = max(stored_header.last_offset_delta + 1, 0)
         return DamagedRange(position, min(end, size) - position, self._next_offset, None, reason, stored_header)
 
     def _restore_framing(self, position: int, header: BatchHeader, records_end: int) -> BatchView | None:

@@ -59,6 +59,21 @@ def test_batches_between_two_damaged_ranges_are_kept(scan):
     assert damage[-1].reason == UNUSED_SPACE
 
 
+@pytest.mark.parametrize(
+    ("index", "options"), [(0, {}), (1, {}), (2, {"end_offset": 8}), (2, {"likely_end_offset": 8})]
+)
+def test_a_batch_does_not_take_the_offsets_of_the_damaged_batch_before_it(scan, index, options):
+    log = [batch(offset) for offset in range(0, 8, 2)]
+    damaged = [log[index][:-5] + bytes(5), batch(2 * index)]
+    usable, damage = scan(b"".join(log[:index] + damaged + log[index + 2 :]), **options)
+    assert usable == log[:index] + log[index + 1 :]
+    assert [found[2:4] for found in damage] == [(2 * index, 2 * index + 2), (2 * index + 2, 2 * index + 4)]
+
+
+def test_an_intact_copy_of_a_damaged_batch_keeps_its_offsets(scan):
+    assert scan(batch(0)[:-5] + bytes(5) + batch(0) + batch(2), 4)[0] == [batch(0), batch(2)]
+
+
 @pytest.mark.parametrize("magic", [0, 1])
 def test_legacy_messages_after_damage_are_kept(scan, magic):
     log = [batches.legacy_message(b"v" * 50, magic=magic, offset=offset) for offset in range(3)]
