@@ -67,7 +67,9 @@ THREAD_SAFE = {
 """Classes, with their subclasses, or single attributes that are designed for several threads."""
 
 _STORAGE = "odradek.storage."
-_SEGMENT_FILES = tuple(f"{_STORAGE}segment.{name}." for name in ("damage", "indexes", "log_file", "recovery", "scan"))
+_SEGMENT_FILES = tuple(
+    f"{_STORAGE}segment.{name}." for name in ("damage", "direct_io", "indexes", "log_file", "recovery", "scan")
+)
 _ONE_SEGMENT = (*_SEGMENT_FILES, f"{_STORAGE}segment.segment.", f"{_STORAGE}segment.txn_index.")
 _ONE_LOG = (
     *_ONE_SEGMENT,
