@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 
-LOOP_CALL_TIMEOUT_S = 60
+LOOP_CALL_POLL_INTERVAL_S = 0.1
 
 IO_THREADS_PER_DIR = 4
 """Enough for a flush, a checkpoint write and two uncached reads in parallel. More would only queue at the disk."""
@@ -44,9 +44,9 @@ def bind_to_event_loop(function: Callable[[A], T]) -> Callable[[A], T]:
     """Return a function with which a worker can call `function` on the running event loop, and wait for its result.
 
     It is for the rare plan that cannot be computed without changing the event loop's state. The returned function
-    raises TimeoutError if the event loop has stopped.
+    raises TimeoutError if the current task ends and the event loop no longer responds, as in `Executors.close`.
     """
-    loop, loop_thread = asyncio.get_running_loop(), threading.get_ident()
+    loop, loop_thread, task = asyncio.get_running_loop(), threading.get_ident(), asyncio.current_task()
 
     async def call_on_loop(argument: A) -> T:
         return function(argument)
@@ -54,7 +54,11 @@ def bind_to_event_loop(function: Callable[[A], T]) -> Callable[[A], T]:
     def call(argument: A) -> T:
         if threading.get_ident() == loop_thread:
             return function(argument)
-        return asyncio.run_coroutine_threadsafe(call_on_loop(argument), loop).result(LOOP_CALL_TIMEOUT_S)
+        future = asyncio.run_coroutine_threadsafe(call_on_loop(argument), loop)
+        while not wait([future], LOOP_CALL_POLL_INTERVAL_S).done:
+            if task is None or task.done():
+                raise TimeoutError("the task that needs this call has ended")
+        return future.result()
 
     return call
 

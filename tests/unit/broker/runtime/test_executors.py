@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, bind_to_event_loop
 from odradek.storage.errors import StorageFailure
 from tests.support.waiting import settle
 
@@ -74,3 +74,21 @@ async def test_results_and_exceptions_propagate() -> None:
 
 def _fail() -> None:
     raise OSError("no disk")
+
+
+async def test_worker_calls_a_bound_function_on_the_event_loop() -> None:
+    get_thread = bind_to_event_loop(lambda _: threading.get_ident())
+    assert await asyncio.to_thread(get_thread, None) == get_thread(None) == threading.get_ident()
+
+
+async def test_close_does_not_wait_for_a_worker_that_needs_the_event_loop() -> None:
+    async def bind() -> Any:
+        return bind_to_event_loop(str)
+
+    executors, function, is_closing = Executors(), await asyncio.create_task(bind()), threading.Event()
+    call = asyncio.create_task(executors.run_cpu(lambda: is_closing.wait() and function(1)))
+    await settle()
+    is_closing.set()
+    executors.close()
+    with pytest.raises(TimeoutError):
+        await call
