@@ -383,7 +383,10 @@ class LogDir:
     def retain_first_flushes(self, has_log: Callable[[TopicPartition], bool]) -> None:
         """Remove the first flushes that are checkpointed or have no log. Blocks and raises like `write_checkpoint`."""
         if self.first_flushes.offsets and self.is_online and not self._unloaded_log_kinds:
-            retain = partial(self.first_flushes.retain, lambda tp: has_log(tp) or tp in self.offline_logs)
+            # If the directory fails meanwhile, its logs are unregistered, but their entries are still needed.
+            retain = partial(
+                self.first_flushes.retain, lambda tp: has_log(tp) or tp in self.offline_logs or not self.is_online
+            )
             self._write_or_raise_storage_failure(retain)
 
     def has_checkpointed_offset(self, tp: TopicPartition) -> bool:

@@ -7,6 +7,7 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.names import RECOVERY_POINT_CHECKPOINT
+from odradek.storage.types import TopicPartition
 from tests.support.sim.logs import TP, append
 
 
@@ -41,3 +42,15 @@ def test_directory_that_fails_during_the_write_keeps_its_offsets(manager, monkey
     monkeypatch.setattr(LogDir, "ensure_present", fail)
     manager.write_checkpoints(RECOVERY_POINT_CHECKPOINT)
     assert manager.dirs[0].read_checkpoint(RECOVERY_POINT_CHECKPOINT) == {TP: 1}
+
+
+def test_directory_that_fails_during_the_write_keeps_its_first_flushes(manager):
+    log_dir, other = manager.dirs[0], TopicPartition("other", 0)
+    log_dir.first_flushes.append(other, 1, None)
+
+    def has_log(tp):
+        manager.handle_log_dir_failure(log_dir, StorageFailure("I/O error", log_dir.path))
+        return False
+
+    log_dir.retain_first_flushes(has_log)
+    assert other in log_dir.first_flushes.offsets
