@@ -68,7 +68,7 @@ class LogRepair:
     Args:
         fs: File system.
         context: The log's directory and expected state.
-        kept_end_offset: See `LogCheckResult`. Startup's rule decides whether a damaged tail keeps its offsets.
+        kept_end_offset: See `LogCheckResult`. The repaired log does not end earlier.
 
     Attributes:
         changes: What `apply` does.
