@@ -163,6 +163,7 @@ def test_list_offsets_by_timestamp_earliest_and_latest(bootstrap: str, topic: st
 
 
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
+@pytest.mark.slow
 def test_group_rebalances_on_join_and_leave(
     four_partition_topic: str, make_consumer: MakeConsumer, strategy: str
 ) -> None:

@@ -74,6 +74,7 @@ def test_invalid_membership_requests_are_rejected(client: RawClient, group: str)
     assert (nameless.heartbeat(), nameless.try_sync().error_code, nameless.leave()) == (24, 24, 24)
 
 
+@pytest.mark.slow
 def test_initial_rebalance_delay_batches_joins(broker_factory) -> None:
     broker = broker_factory({"group.initial.rebalance.delay.ms": "3000"})
     with (

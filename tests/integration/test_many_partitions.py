@@ -50,6 +50,7 @@ def values_in(client: RawClient, partition: int) -> list[bytes | None]:
     return [record.value for batch in fetched for record in batch.records()]
 
 
+@pytest.mark.slow
 def test_partition_count_is_not_limited_by_file_descriptors(broker: FdLimitedBroker) -> None:
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic("many", partitions=PARTITIONS)

@@ -171,6 +171,7 @@ def is_compatibility_metric(warning: str) -> bool:
     return warning.startswith("kafka_")
 
 
+@pytest.mark.slow
 def test_scraping_1000_partitions_does_not_delay_producers(broker: BrokerProcess) -> None:
     batch = batches.from_values("x")
 

@@ -110,6 +110,7 @@ def test_installed_wheel_works_in_project_with_same_module_names(checkout: Path,
     assert f"({form}" in run(project, python, "-m", "odradek", "--version")
 
 
+@pytest.mark.slow
 def test_wheel_has_exactly_the_current_sources_even_without_symlinks(checkout: Path) -> None:
     expected = {
         f"odradek/{path.relative_to(checkout)}"

@@ -92,6 +92,7 @@ def test_records_are_flushed_and_survive_restarts(broker_factory, macos: Simulat
     assert broker.logged_errors() == []
 
 
+@pytest.mark.slow
 def test_cleaner_process_compacts_and_flushes(broker_factory, macos: SimulatedMacOS):
     broker = broker_factory({"log.cleaner.backoff.ms": "50"}, environment=macos.environment)
     values = produce(broker, cleanup_policy="compact", min_cleanable_dirty_ratio="0")
@@ -102,6 +103,7 @@ def test_cleaner_process_compacts_and_flushes(broker_factory, macos: SimulatedMa
     assert broker.logged_errors() == []
 
 
+@pytest.mark.slow
 def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
     broker = broker_factory({}, environment=macos.environment)
     produce(broker)

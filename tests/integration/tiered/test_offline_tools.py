@@ -219,6 +219,7 @@ RESTORE_DAMAGE: dict[str, tuple[Damage, list[tuple[int | None, int | None]]]] = 
 
 
 @pytest.mark.parametrize(("damage", "offsets"), RESTORE_DAMAGE.values(), ids=RESTORE_DAMAGE)
+@pytest.mark.slow
 def test_restore_reports_damage_and_restores_the_rest(lost: BrokerProcess, damage: Damage, offsets: list):
     damage(lost)
     report = restore(lost)
@@ -547,6 +548,7 @@ VERIFY_DAMAGE: dict[str, tuple[Damage, tuple[str, str]]] = {
 
 
 @pytest.mark.parametrize(("damage", "finding"), VERIFY_DAMAGE.values(), ids=VERIFY_DAMAGE)
+@pytest.mark.slow
 def test_verify_finds_damage(stopped: BrokerProcess, damage: Damage, finding: tuple[str, str]):
     damage(stopped)
     report = verify(stopped)

@@ -81,6 +81,7 @@ def test_extensions_are_used_unless_disabled(site: Path, pure: str, expected: st
 
 
 @pytest.mark.parametrize("module", [MODULES[0], MODULES[-1]])
+@pytest.mark.slow
 def test_editing_or_deleting_one_source_disables_all_extensions(site: Path, module: str) -> None:
     source = Path(source_path(module, str(site)))
     source.write_text(source.read_text() + "\nEDITED = True\n")
@@ -96,6 +97,7 @@ def test_extensions_for_another_python_version_are_ignored(site: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["stamp", _compiled.LIBRARY + _compiled.EXTENSION_SUFFIX])
+@pytest.mark.slow
 def test_corrupt_or_incomplete_build_is_ignored(site: Path, name: str) -> None:
     path = site / "odradek/_native" / name
     path.write_bytes(b"\xff\xfe")

@@ -76,6 +76,7 @@ BOMBS = {
 
 
 @pytest.mark.parametrize("bomb", BOMBS)
+@pytest.mark.slow
 def test_rejecting_bomb_has_bounded_rss(bomb, tmp_path):
     codec, build = BOMBS[bomb]
     path = tmp_path / "payload"

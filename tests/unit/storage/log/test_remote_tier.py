@@ -34,6 +34,7 @@ from tests.support.sim.logs import (
     search_until_caught_up,
     upload,
 )
+from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 
@@ -368,7 +369,7 @@ def test_interrupted_deletion_of_several_segments_keeps_the_producers(tiered_log
         append(log)
     upload(log)
     log.close_without_flush()
-    for crash_at in range(20):
+    for crash_at in sampled(range(20), one_in=3):
         root = shutil.copytree(log.path, tmp_path / str(crash_at) / "disk" / "t-0").parent
         crash_fs = CrashFS(str(root))
         recovered = PartitionLog.open(crash_fs, clock, rng, str(root / "t-0"), TP, log.config, high_watermark=3)

@@ -284,6 +284,7 @@ async def test_empty_group_is_listed_deleted_and_expired() -> None:
     assert (await rig.call(ListGroupsRequest(), 5)).groups == []
 
 
+@pytest.mark.slow
 async def test_unsubscribed_topic_offsets_expire_from_commit_time() -> None:
     rig = make_rig()
     first = SimConsumer(rig, "m1")
