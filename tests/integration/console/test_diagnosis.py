@@ -201,7 +201,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     eventually(lambda: join_share_group(scene.connect("worker"), "app-queue", "app-queue") is None)
     leader = deployment.nodes[client.find_leader("app-queue").node_id - 1]
     worker = scene.stack.enter_context(ShareSessionClient(leader, "app-queue", "app-queue"))
-    worker.poll()
+    eventually(lambda: worker.poll().acquired)
     assert worker.acknowledge((0, 0, ACCEPT)) == 0
 
     scene.wait_for_lag_samples("app-stopped", "app-queue", "app-slow", "app-blocked", "app-frozen", "app-hidden-topic")
