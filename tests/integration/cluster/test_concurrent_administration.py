@@ -81,5 +81,5 @@ def test_brokers_survive_topic_creation_during_config_changes(cluster_factory: C
     for client in clients:
         client.result()
     print("rounds:", *rounds.values())
-    with cluster.connect_to_leader("large") as client:
-        assert b"kept" in client.fetch_all("large")
+    with cluster.connect_routing() as client:  # leaders are still moving back to the restarted broker
+        assert b"kept" in eventually(lambda: client.fetch("large", 0).records, timeout_s=TIMEOUT_S)
