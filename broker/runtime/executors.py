@@ -9,13 +9,13 @@ import asyncio
 import logging
 import os
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.limits import current_thread_predicate
 from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
@@ -46,13 +46,13 @@ def bind_to_event_loop(function: Callable[[A], T]) -> Callable[[A], T]:
     It is for the rare plan that cannot be computed without changing the event loop's state. The returned function
     raises TimeoutError if the current task ends and the event loop no longer responds, as in `Executors.close`.
     """
-    loop, loop_thread, task = asyncio.get_running_loop(), threading.get_ident(), asyncio.current_task()
+    loop, is_loop_thread, task = asyncio.get_running_loop(), current_thread_predicate(), asyncio.current_task()
 
     async def call_on_loop(argument: A) -> T:
         return function(argument)
 
     def call(argument: A) -> T:
-        if threading.get_ident() == loop_thread:
+        if is_loop_thread():
             return function(argument)
         future = asyncio.run_coroutine_threadsafe(call_on_loop(argument), loop)
         while not wait([future], LOOP_CALL_POLL_INTERVAL_S).done:
