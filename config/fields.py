@@ -41,7 +41,7 @@ def key(name: str, convert: Callable[[Any], Any] | None = None) -> Any:
 
 
 def typed_config(cls: type[T]) -> type[T]:
-    """Give the `key` fields of a NamedTuple the defaults of their keys. An unknown key raises KeyError."""
+    """Set the default of each `key` field of a NamedTuple from the key table. An unknown key raises KeyError."""
     defaults: dict[str, Any] = vars(cls)["_field_defaults"]
     bindings = _BINDINGS[cls] = {field: value for field, value in defaults.items() if isinstance(value, _Binding)}
     defaults.update((field, binding.read(DEFAULTS)) for field, binding in bindings.items())

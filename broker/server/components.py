@@ -266,7 +266,10 @@ class StorageComponents:
             raise self.metadata_dir.failure
 
     def allow_file_eviction(self) -> None:
-        """Let a descriptor shortage close segment files. Call when startup no longer uses the logs in a thread."""
+        """Enable the eviction of open segments when the process runs out of file descriptors.
+
+        Call it after the last startup step that accesses the logs from a worker thread.
+        """
         self._on_descriptor_shortage.may_evict = True
 
 

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class PurgeResult(NamedTuple):
-    """What a `LogPurge` has done."""
+    """The result of `LogPurge.run`."""
 
     is_synced: bool
     remaining_paths: Sequence[str]

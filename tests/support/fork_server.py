@@ -115,7 +115,7 @@ def _serve() -> None:
 
 
 def _detach(cwd: str, env: dict[str, str], log_path: str) -> None:
-    """Give a child its own session, standard streams, working directory and environment."""
+    """Start a new session in the child, and set its standard streams, working directory and environment."""
     os.setsid()
     with open(os.devnull, "rb") as null, open(log_path, "ab") as log:
         for descriptor, file in enumerate((null, log, log)):

@@ -1,4 +1,4 @@
-"""What `odradek groups` and `odradek share-groups` have in common, apart from `--reset-offsets`."""
+"""Code shared by `odradek groups` and `odradek share-groups`. `reset_offsets` implements `--reset-offsets`."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ MAX_FINDINGS_PER_KIND = 10
 
 
 class StartupAction(Enum):
-    """What the dry run of startup did about a finding. The value is printed after "on startup:"."""
+    """The recovery action that the dry run predicts for a finding. The value is printed after "on startup:"."""
 
     TRUNCATE = "recovery truncates the log here"
     DISCARD = "removed with the end of the log, which recovery truncates"

@@ -59,7 +59,7 @@ class StartupFailure(NamedTuple):
 
 
 class LoadOutcome:
-    """What startup does to one log.
+    """The predicted result of loading and recovering one log at startup.
 
     Args:
         overlay: The files after the log was loaded.

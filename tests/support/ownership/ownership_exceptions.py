@@ -1,4 +1,4 @@
-"""What worker threads may change, although the event loop has created it. See `thread_ownership`.
+"""The allowlist of `thread_ownership`: objects that a worker thread may modify although it did not create them.
 
 Before adding an entry, consider returning a result that the event loop applies.
 """

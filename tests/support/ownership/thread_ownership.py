@@ -41,7 +41,7 @@ class OwnershipViolation(AssertionError):
 
 
 class _Worker:
-    """What one executor call, and the threads that it starts, may change."""
+    """The write permissions of one executor call, which the threads that it starts inherit."""
 
     def __init__(self, created: set[int], accessible: tuple[str, ...]) -> None:
         self.created = created  # object ids
