@@ -22,10 +22,12 @@ class Plugin:
 
     Attributes:
         name: Selects the plugin on the command line. A class without one is abstract.
+        probability: The share of the scenarios that include the workload or the kind of fault.
         rng: The plugin's own generator.
     """
 
     name: ClassVar[str] = ""
+    probability: ClassVar[float] = 0.4
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario

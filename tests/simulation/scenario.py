@@ -69,8 +69,8 @@ class Scenario:
         size = rng.choice((0, 0, 0, 0, 1, 2, 2, 3, 3, 3, 4, 5))
         size = size if options.cluster_size is None else options.cluster_size
         self.topology = Topology(size, rng.choice((1, 1, 2) if size else (1, 2, 3)), rng.choice((1, 2)) if size else 0)
-        self.workloads = self._choose(WORKLOADS, options.workloads, 0.4)
-        self.faults = self._choose(FAULTS, options.faults, 0.4)
+        self.workloads = self._choose(WORKLOADS, options.workloads)
+        self.faults = self._choose(FAULTS, options.faults)
         self.checks = [check for kind in CHECKS if (check := kind(self)).is_applicable()]
         self.properties = self._draw_properties()
         self.active_faults: list[Fault] = []
@@ -90,12 +90,12 @@ class Scenario:
         else:
             await asyncio.sleep(min(duration_s, 1))
 
-    def _choose(self, kinds: list[type[P]], names: Sequence[str], probability: float) -> list[P]:
+    def _choose(self, kinds: list[type[P]], names: Sequence[str]) -> list[P]:
         """Return a random subset, because a kind that is always present can hide the effects of others."""
         plugins = [plugin for kind in kinds if (plugin := kind(self)).is_applicable()]
         if names:
             return [plugin for plugin in plugins if plugin.name in names]
-        return [plugin for plugin in plugins if plugin.rng.random() < probability] or [self._rng.choice(plugins)]
+        return [plugin for plugin in plugins if plugin.rng.random() < plugin.probability] or [self._rng.choice(plugins)]
 
     def _draw_properties(self) -> dict[str, str]:
         properties = draw_settings(self.simulation.create_rng("settings"), self.time_scale)

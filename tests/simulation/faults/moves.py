@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from tests.simulation.client import Client, Connection, Retriable
 from tests.simulation.plugins import Fault
 
-MOVE_COUNT = 3
+MOVE_COUNTS = (3, 3, 30)
 
 
 class Move(Fault):
@@ -26,7 +26,7 @@ class Move(Fault):
             connection = await client.connect(self.rng.choice(self.simulation.nodes).id)
             topics = (await connection.request("metadata", 12, topics=None)).topics
             partitions = sorted((topic.name, row.partition_index) for topic in topics for row in topic.partitions)
-            for topic, index in self.rng.sample(partitions, min(MOVE_COUNT, len(partitions))):
+            for topic, index in self.rng.sample(partitions, min(self.rng.choice(MOVE_COUNTS), len(partitions))):
                 await move(connection, topic, index)
             return bool(partitions)
         return False

@@ -42,7 +42,7 @@ def raise_links(network: Network, links: Sequence[tuple[str, str]], field: str, 
     add(-amount)
 
 
-def _add_reverse_links(routes: Sequence[Route]) -> list[tuple[str, str]]:
+def add_reverse_links(routes: Sequence[Route]) -> list[tuple[str, str]]:
     return [*routes, *(route[::-1] for route in routes)]
 
 
@@ -97,7 +97,7 @@ class ServiceFault(Fault):
             sock.reset()
 
     async def silence(self, routes: Sequence[Route]) -> None:
-        await self._hold_with(raise_links(self._network, _add_reverse_links(routes), "silence_count"))
+        await self._hold_with(raise_links(self._network, add_reverse_links(routes), "silence_count"))
 
     async def silence_one_direction(self, routes: Sequence[Route]) -> None:
         links = routes if self.rng.random() < 0.5 else [route[::-1] for route in routes]
@@ -105,7 +105,7 @@ class ServiceFault(Fault):
 
     async def delay(self, routes: Sequence[Route]) -> None:
         delay_s = round(0.01 * 500 ** self.rng.random(), 3)
-        await self._hold_with(raise_links(self._network, _add_reverse_links(routes), "delay_s", delay_s))
+        await self._hold_with(raise_links(self._network, add_reverse_links(routes), "delay_s", delay_s))
 
     async def forget_connections(self, routes: Sequence[Route]) -> None:
         """Silence established connections for good, as a firewall or proxy does that has lost its state."""

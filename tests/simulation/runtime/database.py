@@ -168,11 +168,12 @@ class Database:
 
 
 class Relay:
-    """Serves one connection of a broker."""
+    """Serves one connection of a broker. `name` is its application name."""
 
     def __init__(self, database: Database, sock: Socket) -> None:
         self._database = database
         self.socket = sock
+        self.name = ""
         self._session: _Session | None = None
         self._input = bytearray()
         self._output = bytearray()
@@ -250,6 +251,7 @@ class Relay:
         if len(self._input) < 8 or len(self._input) < int.from_bytes(self._input[:4]):
             return
         code = int.from_bytes(self._input[4:8])
+        self.name = self._input.partition(b"application_name\0")[2].partition(b"\0")[0].decode()
         self._input.clear()
         if code == _SSL_REQUEST:
             self._output += b"N"

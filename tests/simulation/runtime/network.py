@@ -150,6 +150,10 @@ class Socket:
     def is_writable(self) -> bool:
         return bool(self._error_code) or self._get_free_bytes() > 0
 
+    @property
+    def is_sending(self) -> bool:
+        return bool(self._output)
+
     def _get_free_bytes(self) -> int:
         return self._network.window_bytes - self._output_bytes - len(self.peer._input)
 

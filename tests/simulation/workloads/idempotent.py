@@ -24,6 +24,7 @@ MAX_RETRY_AGE_MS = 600_000
 
 class IdempotentWorkload(Workload):
     name = "idempotent"
+    probability = 0.6
 
     async def set_up(self) -> None:
         self._recorder = Recorder(self, self.name, self.rng.randint(1, 4))

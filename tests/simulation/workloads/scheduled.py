@@ -34,7 +34,7 @@ class ScheduledWorkload(Workload):
         await asyncio.gather(self._produce(), self._consume())
 
     async def _produce(self) -> None:
-        rng, max_delay_ms = self.rng, self.rng.choice((1_000, 8_000, 30_000))
+        rng, max_delay_ms = self.rng, self.rng.choice((1_000, 8_000, 30_000, 45_000))
         while not self.scenario.is_ending:
             times_ms = [self.simulation.now_ms() + int(max_delay_ms * rng.uniform(-1, 1) ** 3) for _ in range(3)]
             await self._ledger.append([Record(rng.randbytes(8), timestamp=t) for t in times_ms[: rng.randint(1, 3)]])
