@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random  # noqa: TID251 - HTTP is not simulated
 from functools import partial
 
 from odradek.broker.client.requests import build_produce, parse_produce
@@ -70,7 +71,7 @@ def build_record(form: Form, topic: TopicImage, now_ms: int) -> tuple[int, bytes
             raise FormError(f"Enter up to {MAX_HEADERS} headers, one per line, as name: value.", "headers")
         headers.append((name.strip(), text.strip().encode()))
     count = len(topic.partitions)
-    default = now_ms % count if key is None else partition_for_key(key, count)
+    default = random.randrange(count) if key is None else partition_for_key(key, count)
     partition = form.get_int("partition", 0, count - 1, default=default)
     timestamp_ms = form.get_time_ms("timestamp") if form["timestamp"].strip() else now_ms
     return partition, bytes(build_batch([(key, value, headers)], timestamp=timestamp_ms))
