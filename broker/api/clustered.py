@@ -121,7 +121,7 @@ def record_rejection(
     if header.magic != MAGIC_V2 or header.producer_id < 0:
         return failure
     if isinstance(failure, ProducerStateError) and not hosting.has_lease():
-        failure = LeaseExpired("This broker has lost contact with the cluster's database.")
+        failure = LeaseExpired()
     elif isinstance(failure, OutOfOrderSequence) and hosting.follows_rejected_batch(_to_ref(batch), header):
         failure = NotEnoughReplicas("The producer's previous batch was rejected, and must be retried first.")
     if isinstance(failure, _RETRIABLE_ERRORS):

@@ -56,6 +56,9 @@ class PartitionOpening(NotLeader):
 class LeaseExpired(PartitionError, code=ErrorCode.NOT_LEADER_OR_FOLLOWER):
     """This broker cannot reach its cluster's database, so another broker may have taken the partition over."""
 
+    def __init__(self) -> None:
+        super().__init__("This broker has lost contact with the cluster's database.")
+
 
 class FencedLeaderEpoch(PartitionError, code=ErrorCode.FENCED_LEADER_EPOCH):
     """The request's leader epoch is older than the current one."""

@@ -172,7 +172,7 @@ class PartitionManager:
     def ensure_lease(self) -> None:
         """Raise LeaseExpired unless `hosting` has its lease."""
         if not self.hosting.has_lease():
-            raise LeaseExpired("This broker has lost contact with the cluster's database.")
+            raise LeaseExpired
 
     def create_partition(self, log: PartitionLog) -> Partition:
         """Return a new partition that has no leader and is not hosted yet.
