@@ -21,7 +21,8 @@ SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
 PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo $$p; break; }; done)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
-PYTEST := $(BIN)/python -m pytest
+# The hash seed determines the order of sets of strings, and so the order of events in a simulation.
+PYTEST := PYTHONHASHSEED=$${SEED:-0} $(BIN)/python -m pytest
 T ?= tests
 # Tests spend much of their time waiting for brokers and timers, so use more workers than cores.
 WORKERS ?= 5
@@ -175,7 +176,7 @@ soak: setup dev
 	@for round in $$(seq $(ROUNDS)); do \
 		seed=$$($(BIN)/python -c 'import random; print(random.getrandbits(31))'); \
 		echo "round $$round of $(ROUNDS): FULL=1 SEED=$$seed"; \
-		FULL=1 SEED=$$seed $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
+		export SEED=$$seed; FULL=1 $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 || exit;) \
 	done
 

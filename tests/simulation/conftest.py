@@ -21,7 +21,7 @@ def runner() -> Iterator[Runner]:
 def simulate(runner: Runner) -> Callable[..., Result]:
     """Return a function that runs a scenario and fails the test if the scenario fails.
 
-    The order of sets of strings is not fixed here, so the scenario must pass with every interleaving.
+    The order of sets of strings depends on SEED, so the scenario must pass with every interleaving.
     """
 
     def simulate(scenario: Callable[[Simulation], Awaitable[None]], seed: int = 1) -> Result:
