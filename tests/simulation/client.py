@@ -66,8 +66,10 @@ def check_error(code: int, retriable: Collection[int], what: object, *, expected
 class Connection(asyncio.Protocol):
     """A connection on which any number of requests may be in flight. They all fail if one of them times out."""
 
-    def __init__(self, client_id: str) -> None:
+    def __init__(self, client_id: str, node_id: int, simulation: Simulation) -> None:
         self._client_id = client_id
+        self._node_id = node_id
+        self._simulation = simulation
         self._correlation_ids = itertools.count(1)
         self._responses: deque[asyncio.Future[bytes | None]] = deque()
         self._input = bytearray()
@@ -115,6 +117,8 @@ class Connection(asyncio.Protocol):
                 raise Retriable(f"{api}: no response")
             response_id, body = wire.decode_response(api, version, frame)
             assert response_id == correlation_id, (response_id, correlation_id)
+            for callback in self._simulation.on_response:
+                callback(self._node_id, api)
             return body
 
         return receive()
@@ -150,7 +154,7 @@ class Client:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     _, connection = await asyncio.get_running_loop().create_connection(
-                        lambda: Connection(self.name), host, PORT, local_addr=(self.host, 0)
+                        lambda: Connection(self.name, node_id, self.simulation), host, PORT, local_addr=(self.host, 0)
                     )
             except OSError as error:
                 raise Retriable(f"connecting to broker {node_id}: {error or 'no response'}") from None

@@ -39,6 +39,7 @@ class Simulation:
         database: None for a single node.
         max_work_delay_s: The longest time for which a call in a thread pool is descheduled.
         max_clock_offset_ms: The most that any broker's wall clock has been ahead or behind so far.
+        on_response: Called with the broker's id and the name of the API whenever a client has received a response.
     """
 
     def __init__(self, seed: int, directory: str, get_postgres_port: Callable[[], int]) -> None:
@@ -53,6 +54,7 @@ class Simulation:
         self.nodes: list[Node] = []
         self.max_work_delay_s = 0.0
         self.max_clock_offset_ms = 0
+        self.on_response: list[Callable[[int, str], None]] = []
 
     def create_rng(self, purpose: str) -> random.Random:
         """Return a generator whose sequence does not change when another one is used more or less often."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 
 from tests.simulation.faults.processes import NodeFault
@@ -13,6 +14,8 @@ MAX_CLOCK_OFFSET_MS = 30_000
 CRASH_POINT_TIMEOUT_S = 20.0
 CRASH_MARKERS = ("", "create", "rename", "unlink", "mkdir", ".cleaned", ".swap", ".snapshot", "checkpoint", "index")
 """Parts of an operation's name or path. Counting starts at such an operation, because most are ordinary appends."""
+RESPONSE_TIMEOUT_S = 4.0
+READ_ONLY_API_PREFIXES = ("describe_", "fetch", "find_", "list_", "metadata", "read_")
 
 
 async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker: str, count: int) -> str | None:
@@ -95,6 +98,45 @@ class PowerFailure(_Crash, _LosesUnsyncedWrites):
 
     def crash(self, node: Node) -> None:
         node.power_off()
+
+
+class PowerFailureAfterResponse(NodeFault, _LosesUnsyncedWrites):
+    """A machine loses power just after it has acknowledged a change, before a later fsync can hide a missing one.
+
+    A single node depends on its disks and restarts quickly, so it loses power several times in a row.
+    """
+
+    name = "power-failure-after-response"
+    weight = 3.0
+
+    async def apply(self, node: Node) -> None:
+        repair_requested = self.scenario.repair_requested
+        for _ in range(0 if self.simulation.is_cluster else self.rng.randrange(8)):
+            await self._interrupt(node)
+            node.start()
+            await asyncio.wait([repair_requested], timeout=self.rng.uniform(0.5, 3))
+            if repair_requested.done():
+                return
+        await self._interrupt(node)
+
+    async def _interrupt(self, node: Node) -> None:
+        response: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        is_chosen = defaultdict(lambda: self.rng.random() < 0.4)  # by API, so that a frequent one does not always win
+
+        def on_response(node_id: int, api: str) -> None:
+            is_candidate = node_id == node.id and not api.startswith(READ_ONLY_API_PREFIXES)
+            if is_candidate and is_chosen[api] and not response.done():
+                response.set_result(api)
+
+        self.simulation.on_response.append(on_response)
+        await asyncio.wait([response], timeout=RESPONSE_TIMEOUT_S)
+        self.simulation.on_response.remove(on_response)
+        if self.rng.random() < 0.7:  # concurrent requests and the background work of this one may complete
+            await asyncio.sleep(0.003 * 100 ** self.rng.random())
+        self.record(f"{node.name} after {response.result() if response.done() else 'no response'}")
+        node.power_off()
+        await asyncio.sleep(0.05 * 20 ** self.rng.random())
+        node.power_on()
 
 
 class SitePowerFailure(_LosesUnsyncedWrites):

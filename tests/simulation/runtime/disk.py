@@ -130,7 +130,9 @@ class Disk:
         self.set_allocation(inode, (max if kind == "write" else min)(inode.allocated_bytes, position + len(data)))
 
     def lose_power(self) -> None:
-        """Keep a random part of the unsynced changes. The machine's processes must be dead."""
+        """Keep none or a random part of the unsynced changes. The machine's processes must be dead."""
+        if self._rng.random() < 0.5:
+            _discard_unsynced(self.files.find(self.path))
         self.files.lose_power(self._rng)
         self.used_bytes = 0
         self._mount(self.files.find(self.path))
@@ -149,6 +151,13 @@ class Disk:
         shutil.rmtree(self.path)
         os.mkdir(self.path)
         self.files, self.used_bytes = CrashFS(self.path), 0
+
+
+def _discard_unsynced(entry: Entry) -> None:
+    entry.pending.clear()
+    if isinstance(entry, Directory):
+        for child in entry.durable.values():
+            _discard_unsynced(child)
 
 
 class SimulatedFile(PosixFile):
