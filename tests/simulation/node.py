@@ -16,7 +16,7 @@ from odradek.broker.server.main import STARTUP_ERRORS, run_with_restarts
 from odradek.config.loader import load_config
 from tests.simulation.runtime.cleaner import SimulatedCleaner
 from tests.simulation.runtime.disk import Disk, SimulatedFileSystem
-from tests.simulation.runtime.kernel import Process
+from tests.simulation.runtime.kernel import Process, Violation
 from tests.simulation.runtime.loop import SimulatedEventLoop
 from tests.simulation.runtime.network import SimulatedSockets
 from tests.simulation.runtime.store import StoreBackend
@@ -42,6 +42,7 @@ class Node:
         cleaner: The latest cleaner process, which may be dead.
         broker: The latest broker, which may be dead.
         started_ms: The true time at which the latest process was started.
+        changed_s: When a process last started or ended.
         is_started: Whether that broker has completed its startup, and has neither begun its shutdown nor died.
         is_held: Whether a fault controls the process, so that the supervisor must not start it.
     """
@@ -67,8 +68,10 @@ class Node:
         self.process: Process | None = None
         self.broker: Broker | None = None
         self.started_ms = 0
+        self.changed_s = 0.0
         self.is_started = False
         self.is_held = False
+        self._is_terminating = False
         self._rng = simulation.create_rng(self.name)
 
     @property
@@ -96,15 +99,20 @@ class Node:
     def start(self) -> None:
         """Start a broker process, without waiting for it."""
         assert not self.is_running
-        self.started_ms = self.simulation.now_ms()
+        self.started_ms, self.changed_s = self.simulation.now_ms(), self.simulation.now_s
         self.process = Process(self.simulation.kernel, self.name)
-        self.process.on_exit.append(partial(setattr, self, "is_started", False))
+        self.process.on_exit.append(self._on_exit)
         environment = SimulatedEnvironment(self, self.process, self._rng)
         self.loop = loop = SimulatedEventLoop(environment.threads, environment.sockets)
         loop.start(environment.threads, partial(self._serve, environment, loop))
 
+    def _on_exit(self) -> None:
+        self.is_started = self._is_terminating = False
+        self.changed_s = self.simulation.now_s
+
     def terminate(self) -> None:
         """Request a graceful shutdown, like SIGTERM."""
+        self._is_terminating = self.is_running
         if self.is_running and self.broker is not None:
             self._request_shutdown()
         elif self.is_running:
@@ -133,6 +141,8 @@ class Node:
             status, reason = await run_with_restarts(create, serve), ""
         except STARTUP_ERRORS as failure:  # includes the TimeoutError of a shutdown
             status, reason = 1, f" reason={failure}"
+        if not status and not self._is_terminating:
+            raise Violation(f"{self.name} exited with status 0 although no shutdown was requested")
         level = logging.ERROR if status else logging.INFO
         self.simulation.timeline.record(self.name, f"process exited status={status}{reason}", level)
 

@@ -7,14 +7,17 @@ import importlib
 import pkgutil
 import random
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from tests.simulation.simulation import Simulation
 
 if TYPE_CHECKING:
     from tests.simulation.scenario import Scenario
+
+LASTING_PROBABILITY = 0.7
 
 
 class Plugin:
@@ -68,17 +71,26 @@ class Workload(Plugin):
         await self.scenario.sleep(self.rng.expovariate(1 / (mean_s * self.scenario.time_scale)))
 
 
+class Service(Enum):
+    """A part of a broker's work that a fault may interrupt."""
+
+    REQUESTS = auto()  # to partitions and coordinators
+    TRANSACTIONS = auto()  # their verification and their markers, which need other brokers
+    HEALTH = auto()  # a health report without problems
+
+
 class Fault(Plugin):
     """A kind of fault. Several faults may be in progress at a time, including those of one kind.
 
     Attributes:
         weight: How often it is chosen, relative to the other kinds.
-        extra_recovery_s: How much longer than a failover the service may take to resume after the fault has begun or
-            ended, or None if it must not interrupt the service at all. See `checks.liveness`.
+        interrupts: The services that may fail during the fault, and until its deadline. See `checks.liveness`.
+        extra_recovery_s: How much longer than a failover they may take to resume after it has begun or ended.
     """
 
     weight: ClassVar[float] = 1.0
-    extra_recovery_s: ClassVar[float | None] = 0.0
+    interrupts: Collection[Service] = tuple(Service)
+    extra_recovery_s: float = 0.0
 
     async def inject(self) -> bool:
         """Cause the fault, wait with `hold`, and repair it. Return False if there is nothing to apply it to now."""
@@ -86,14 +98,20 @@ class Fault(Plugin):
 
     @contextmanager
     def impair(self, hosts: Iterable[str]) -> Iterator[None]:
-        """Declare that the brokers on these hosts cannot be expected to serve. A held node is impaired anyway."""
-        counts = Counter(hosts)
-        self.scenario.impaired_hosts += counts
+        """Declare that the brokers on these hosts need not provide `interrupts`. A held node is impaired anyway."""
+        counts = Counter((host, service) for host in hosts for service in self.interrupts)
+        self.scenario.impairments += counts
         yield
-        self.scenario.impaired_hosts -= counts
+        self.scenario.impairments -= counts
 
     async def hold(self) -> None:
-        """Wait for a random time between 50 ms and a minute, or until the scenario repairs all faults."""
+        """Wait for a random time between 50 ms and a minute, or until the scenario repairs all faults.
+
+        If faults do not overlap in this scenario, it may instead wait until the fault's deadline has been checked.
+        """
+        may_last = self.scenario.is_sequential and self.interrupts and not self.scenario.repair_requested.done()
+        if may_last and self.rng.random() < LASTING_PROBABILITY:
+            return await self.scenario.liveness.outlast_deadline(self)
         duration_s = 0.05 * 1200 ** self.rng.random()
         await asyncio.wait([self.scenario.repair_requested], timeout=duration_s)
 

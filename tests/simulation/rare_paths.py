@@ -24,7 +24,7 @@ RARE_PATHS = (
     "deleted orphaned objects",
     # Disks and recovery
     "recovering segment",
-    "truncated",
+    "saved unflushed data",
     "rebuilding producer snapshot",
     "removing files of pending deletions",
     "log directory full",

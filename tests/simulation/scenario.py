@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from tests.simulation.plugins import Check, Fault, Plugin, Workload, find_plugins
+from tests.simulation.checks.liveness import Liveness
+from tests.simulation.plugins import Check, Fault, Plugin, Service, Workload, find_plugins
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.settings import draw_settings, shrink_constants
 from tests.simulation.simulation import Simulation
@@ -19,7 +20,8 @@ FAULTS = find_plugins("faults", Fault)
 CHECKS = find_plugins("checks", Check)
 
 DEFAULT_DURATION_S = 90.0
-MEAN_FAULT_INTERVAL_S = 8.0
+MEAN_FAULT_INTERVALS_S = (4.0, 6.0, 8.0)
+SEQUENTIAL_PROBABILITY = 0.25
 END_TIMEOUT_S = 300.0
 """The time that the workloads have to finish after the last repair, and again to verify the final state."""
 
@@ -55,8 +57,8 @@ class Scenario:
         properties: The settings of all brokers that differ from the defaults.
         time_scale: How much longer than usual the scenario is. Workloads and faults are that much less frequent.
         active_faults: The faults in progress.
-        impaired_hosts: See `Fault.impair`.
-        on_change: Called with a fault when it begins, and again when it ends.
+        is_sequential: Whether the faults that interrupt a service occur one at a time. See `Fault.hold`.
+        impairments: By host and service. See `Fault.impair`.
         repair_requested: Done once faults must end.
         is_ending: Whether all faults have ended, so that the workloads should finish.
     """
@@ -74,8 +76,9 @@ class Scenario:
         self.checks = [check for kind in CHECKS if (check := kind(self)).is_applicable()]
         self.properties = self._draw_properties()
         self.active_faults: list[Fault] = []
-        self.impaired_hosts: Counter[str] = Counter()
-        self.on_change: Callable[[Fault], None] = lambda _: None
+        self.is_sequential = rng.random() < SEQUENTIAL_PROBABILITY
+        self.impairments: Counter[tuple[str, Service]] = Counter()
+        self.liveness = next(check for check in self.checks if isinstance(check, Liveness))
         self.repair_requested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._ending: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -131,7 +134,7 @@ class Scenario:
             )
         else:
             simulation.create_single_node(self.properties, dir_count=dir_count)
-        self._record(f"{self.topology} settings={self.properties}")
+        self._record(f"{self.topology} is_sequential={self.is_sequential} settings={self.properties}")
         self._record(f"constants={shrink_constants(simulation.create_rng('constants'))}")
         self._record(f"workloads={[each.name for each in self.workloads]} faults={[each.name for each in self.faults]}")
 
@@ -145,22 +148,27 @@ class Scenario:
 
     async def _inject_faults(self) -> None:
         end_s = self.simulation.now_s + self.options.duration_s
+        interval_s = self._rng.choice(MEAN_FAULT_INTERVALS_S) * self.time_scale
         async with asyncio.TaskGroup() as tasks:
             while (remaining_s := end_s - self.simulation.now_s) > 0:
-                delay_s = self._rng.expovariate(1 / (MEAN_FAULT_INTERVAL_S * self.time_scale))
+                delay_s = self._rng.expovariate(1 / interval_s)
                 await asyncio.sleep(min(delay_s, remaining_s + 0.001))
-                if self.faults and delay_s < remaining_s:
-                    [fault] = self._rng.choices(self.faults, [fault.weight for fault in self.faults])
+                is_exclusive = self.is_sequential and any(fault.interrupts for fault in self.active_faults)
+                faults = [fault for fault in self.faults if not (is_exclusive and fault.interrupts)]
+                if faults and delay_s < remaining_s:
+                    [fault] = self._rng.choices(faults, [fault.weight for fault in faults])
                     tasks.create_task(self._inject(fault))
             self.repair_requested.set_result(None)
 
     async def _inject(self, fault: Fault) -> None:
         self.active_faults.append(fault)
-        self.on_change(fault)
+        allowance = self.liveness.allow_recovery(fault)
         if await fault.inject():
             self.simulation.timeline.counts[f"fault: {fault.name}"] += 1
+            self.liveness.allow_recovery(fault)
+        else:
+            self.liveness.allowances.remove(allowance)
         self.active_faults.remove(fault)
-        self.on_change(fault)
 
     def _record(self, text: str) -> None:
         self.simulation.timeline.record("scenario", text)

@@ -1,11 +1,13 @@
 """Checks that the service resumes in time, and that the health reports agree with what clients experience.
 
-A broker is *healthy* if no fault holds or impairs it. The bounds count from the last time that a fault began or ended:
+A broker is *healthy* for a `Service` if no fault holds it or impairs that service. All are after the last repair.
 
-- While any broker is healthy, every partition and coordinator serves within RECOVERY_SESSIONS session timeouts, plus
-  SLACK_S and the `extra_recovery_s` of the recent faults. All are healthy after the last repair.
-- Within the same time, every healthy broker is ready and reports no problem with PostgreSQL or the object store.
+- While any broker is healthy, every partition and coordinator serves, and transactions complete.
+- Every healthy broker is ready and reports no problem.
 - A broker that cannot write to its partitions reports a problem within MAX_UNREPORTED_S.
+
+The beginning and the end of a fault suspend the first two rules for the services that it `interrupts`, until a
+*deadline*: RECOVERY_SESSIONS session timeouts later, plus SLACK_S and its `extra_recovery_s`.
 """
 
 from __future__ import annotations
@@ -14,8 +16,9 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from logging import DEBUG
-from typing import Any
+from typing import Any, NamedTuple
 
 from odradek.broker.web.server import HttpRequest
 from odradek.protocol.errors import ErrorCode
@@ -30,7 +33,7 @@ from tests.simulation.client import (
     check_error,
 )
 from tests.simulation.node import Node
-from tests.simulation.plugins import Check, Fault
+from tests.simulation.plugins import Check, Fault, Service
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.simulation import Simulation
 from tests.support import batches
@@ -41,6 +44,8 @@ TOPIC = "liveness"
 PROBER_HOST = "10.0.9.2"
 SHARE = 2
 """A key type of FindCoordinator."""
+TRANSACTIONAL = 0x10
+"""An attribute of a batch."""
 SHARD_COUNT = 3
 """Keys that differ in their last digit have consecutive hashes, so this many reach all shards of a coordinator."""
 
@@ -49,13 +54,14 @@ RECOVERY_SESSIONS = 2
 """One to fence a failed broker, and one for reconnecting to PostgreSQL, which restarts that measurement."""
 SLACK_S = 8.0
 """For starting a process, opening partitions, loading coordinators and the prober's own timeouts."""
-HELD_RECOVERY_S = 70.0
-"""A broker with a full or hung disk still sends heartbeats. It takes up to this long to give up its partitions."""
 MAX_UNREPORTED_S = 30.0
 REQUEST_TIMEOUT_S = 3.0
 RETRY_INTERVAL_S = 0.5
 PROBE_INTERVAL_S = 10.0
-SERVICE_PROBLEMS = ("PostgreSQL", "object store", "write-ahead log", "Offloads")
+TRANSACTION_ERRORS = frozenset(
+    {*LEADER_ERRORS, *COORDINATOR_ERRORS, ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
+"""A delayed InitProducerId of an earlier attempt fences the prober, which then starts again like a new instance."""
 
 
 class Prober:
@@ -109,10 +115,29 @@ class Prober:
 
     async def init_transactions(self, node_id: int) -> None:
         for key, coordinator_id in await self._find_coordinators(node_id, TRANSACTION, TOPIC):
-            values = {"transactional_id": key, "transaction_timeout_ms": 1_000}
-            response = await self.request(coordinator_id, "init_producer_id", 4, **values)
-            retriable = {*COORDINATOR_ERRORS, ErrorCode.CONCURRENT_TRANSACTIONS}
-            check_error(response.error_code, retriable, f"InitProducerId of {key}")
+            await self._init_producer(coordinator_id, key)
+
+    async def abort_transaction(self, shard: int, node_id: int) -> tuple[str, Struct]:
+        """Return a transactional id and its new producer. This succeeds once all markers of that id are written."""
+        key, coordinator_id = (await self._find_coordinators(node_id, TRANSACTION, "aborted"))[shard]
+        return key, await self._init_producer(coordinator_id, key)
+
+    async def begin_transaction(self, shard: int, node_id: int) -> None:
+        """Write to each partition of TOPIC, whose leader adds it to the transaction (KIP-890)."""
+        key, producer = await self.abort_transaction(shard, node_id)
+        identity = {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch, "base_sequence": 0}
+        batch = batches.from_values("probe", timestamp=self._simulation.now_ms(), attributes=TRANSACTIONAL, **identity)
+        for row in (await self.describe(node_id))[0].partitions:
+            values = produce_values(TOPIC, {row.partition_index: batch}, transactional_id=key)
+            [result] = (await self.request(row.leader_id, "produce", 12, **values)).responses[0].partition_responses
+            check_error(result.error_code, TRANSACTION_ERRORS, f"Produce of {key} to partition {row.partition_index}")
+
+    async def _init_producer(self, coordinator_id: int, key: str) -> Struct:
+        values = {"transactional_id": key, "transaction_timeout_ms": 600_000}
+        response = await self.request(coordinator_id, "init_producer_id", 4, **values)
+        retriable = {*COORDINATOR_ERRORS, ErrorCode.CONCURRENT_TRANSACTIONS}
+        check_error(response.error_code, retriable, f"InitProducerId of {key}")
+        return response
 
     async def read_share_states(self, node_id: int) -> None:
         topic_id = (await self.describe(node_id))[0].topic_id
@@ -154,25 +179,41 @@ async def read_health(node: Node) -> str:
     return readiness if readiness != "ready" else health.removeprefix("ok")
 
 
+class Allowance(NamedTuple):
+    """The time until which the services that a fault interrupts may fail."""
+
+    fault: Fault
+    deadline_s: float
+
+
 class Liveness(Check):
     name = "liveness"
 
     async def set_up(self) -> None:
-        scenario, self._prober = self.scenario, Prober(self.simulation, self.name)
-        timeout_ms = int(scenario.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
-        self._recovery_s = RECOVERY_SESSIONS * timeout_ms / 1000 + SLACK_S
-        self._changed_s = self._deadline_s = 0.0
-        scenario.on_change = self._on_change
+        properties, self._prober = self.scenario.properties, Prober(self.simulation, self.name)
+        timeout_ms = int(properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
+        self._recovery_s = SLACK_S + (RECOVERY_SESSIONS * timeout_ms / 1000 if self.simulation.is_cluster else 0)
+        self._round_lock = asyncio.Lock()
+        self.allowances: list[Allowance] = []
         await self._prober.client.create_topic(TOPIC, max(SHARD_COUNT, len(self.simulation.nodes)))
 
-    def _on_change(self, fault: Fault) -> None:
-        if fault.extra_recovery_s is not None:
-            self._changed_s = self.simulation.now_s
-            self._deadline_s = max(self._deadline_s, self._changed_s + self._recovery_s + fault.extra_recovery_s)
+    def allow_recovery(self, fault: Fault) -> Allowance:
+        """Set a new deadline, because a fault has begun, changed or ended."""
+        now_s = self.simulation.now_s
+        self.allowances.append(Allowance(fault, now_s + self._recovery_s + fault.extra_recovery_s))
+        return self.allowances[-1]
 
-    def _find_healthy_nodes(self) -> list[Node]:
-        impaired = self.scenario.impaired_hosts
-        return [node for node in self.simulation.nodes if not node.is_held and not impaired[node.host]]
+    async def outlast_deadline(self, fault: Fault) -> None:
+        """Return after a round of probes that began after the deadline of a fault."""
+        self.record(f"{fault.name} lasts beyond its deadline")
+        duration_s = self._recovery_s + fault.extra_recovery_s
+        await asyncio.sleep(max(duration_s, self.rng.choice((0, MAX_UNREPORTED_S + PROBE_INTERVAL_S))))
+        if await self._probe_services():
+            self.count("liveness: served during a fault that lasted beyond its deadline")
+
+    def _find_healthy_nodes(self, service: Service) -> list[Node]:
+        impairments = self.scenario.impairments
+        return [node for node in self.simulation.nodes if not node.is_held and not impairments[node.host, service]]
 
     async def run(self) -> None:
         # The check of the reports keeps every broker writing, which would hide the bugs of idle ones in all seeds.
@@ -185,42 +226,51 @@ class Liveness(Check):
             await self._probe_services()
         await self._probe_services()  # the previous round may have begun before the last repair
 
-    async def _probe_services(self) -> None:
-        """Retry each probe until it succeeds, or until no broker is healthy."""
-        prober, started_s = self._prober, self.simulation.now_s
-        probes = prober.write, prober.commit_offsets, prober.init_transactions, prober.read_share_states
-        for probe in (*probes, prober.list_end_offsets, self._check_health):
-            if not await self._retry(probe, started_s):
-                return
-        self.count("liveness: served during a fault" if self.scenario.active_faults else "liveness: served")
+    async def _probe_services(self) -> bool:
+        """Probe each service that has a healthy broker, and return whether requests were served."""
+        prober, shard = self._prober, self.rng.randrange(SHARD_COUNT)
+        coordinator_probes = prober.commit_offsets, prober.init_transactions, prober.read_share_states
+        transaction_probes = partial(prober.begin_transaction, shard), partial(prober.abort_transaction, shard)
+        async with self._round_lock:
+            is_served = await self._probe(Service.REQUESTS, prober.write, *coordinator_probes, prober.list_end_offsets)
+            if is_served:
+                self.count("liveness: served during a fault" if self.scenario.active_faults else "liveness: served")
+            await self._probe(Service.TRANSACTIONS, *transaction_probes)
+            await self._probe(Service.HEALTH, self._check_health)
+        return is_served
 
-    async def _retry(self, probe: Callable[[int], Awaitable[None]], started_s: float) -> bool:
-        while nodes := self._find_healthy_nodes():
+    async def _probe(self, service: Service, *probes: Callable[[int], Awaitable[object]]) -> bool:
+        """Retry each probe until it succeeds. Return False if no broker is healthy."""
+        started_s, remaining = self.simulation.now_s, list(probes)
+        while remaining and (nodes := self._find_healthy_nodes(service)):
             attempted_s = self.simulation.now_s
             try:
-                await probe(self.rng.choice(nodes).id)
-                return True
+                await remaining[0](self.rng.choice(nodes).id)
+                del remaining[0]
             except Retriable as failure:
                 self.simulation.timeline.record(self.name, f"retrying: {failure}", DEBUG)
-                if attempted_s > self._get_deadline_s(started_s):
+                if attempted_s > (deadline_s := self._get_deadline_s(service, started_s)):
                     raise Violation(
-                        f"{self.simulation.now_s - self._changed_s:.0f} s after the last fault began or ended, with "
-                        f"the healthy brokers {[node.id for node in nodes]}: {failure}"
+                        f"{service.name} has failed since {started_s:.0f} s and beyond its deadline at "
+                        f"{deadline_s:.0f} s, with the healthy brokers {[node.id for node in nodes]}: {failure}"
                     ) from None
-            await asyncio.sleep(RETRY_INTERVAL_S)
-        return False
+                await asyncio.sleep(RETRY_INTERVAL_S)
+        return not remaining
 
-    def _get_deadline_s(self, started_s: float) -> float:
-        """A broker notices a silent connection only when it uses it, so even a late probe gets SLACK_S."""
-        deadline_s = max(self._deadline_s, started_s + SLACK_S)
-        if any(node.is_held and node.is_running and not node.process.is_paused for node in self.simulation.nodes):
-            return max(deadline_s, self._changed_s + self._recovery_s + HELD_RECOVERY_S)
-        return deadline_s
+    def _get_deadline_s(self, service: Service, started_s: float) -> float:
+        """A broker notices a fault only when it uses the affected resource, so even a late probe gets some time."""
+        extra_s = max((f.extra_recovery_s for f in self.scenario.active_faults if service in f.interrupts), default=0)
+        return max(
+            started_s + SLACK_S + extra_s,
+            *(each.deadline_s for each in self.allowances if service in each.fault.interrupts),
+            # A fault that holds a broker may crash it or start it at any time.
+            *(node.changed_s + self._recovery_s for node in self.simulation.nodes if node.is_held),
+            0,
+        )
 
     async def _check_health(self, _: int) -> None:
-        for node in self._find_healthy_nodes():
-            report = await read_health(node)
-            if any(text in report for text in ("not ready", *SERVICE_PROBLEMS)):
+        for node in self._find_healthy_nodes(Service.HEALTH):
+            if report := await read_health(node):
                 raise Retriable(f"{node.name} reports {report!r}")
 
     async def _check_reports(self, node: Node) -> None:

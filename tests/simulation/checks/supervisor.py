@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
+import os
 
 from tests.simulation.plugins import Check
 from tests.simulation.runtime.kernel import Violation
@@ -36,11 +38,22 @@ class Supervisor(Check):
         if self.scenario.active_faults:
             self._last_fault_s = self.simulation.now_s
         for event in events[self._checked_count :]:
-            if any(marker in event.text for marker in BUG_MARKERS):
+            if any(marker in event.text for marker in BUG_MARKERS) and not self._is_fatal_disk_error(event):
                 raise Violation(f"{event.source} logged an unexpected failure: {event.text}")
             if event.text.startswith("process exited status=1"):
                 self._check_exit(event)
         self._checked_count = len(events)
+
+    def _is_fatal_disk_error(self, event: Event) -> bool:
+        """Return whether a task has failed with an injected I/O error, without a traceback, and stopped its broker."""
+        return (
+            event.text.endswith(os.strerror(errno.EIO))
+            and "\n" not in event.text
+            and any(
+                node.name == event.source and (not node.is_started or node.changed_s >= event.time_s)
+                for node in self.simulation.nodes
+            )
+        )
 
     def _check_exit(self, end: Event) -> None:
         """Accept only the causes that the guides to disk failures and to the lifecycle document."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.simulation.checks.liveness import HELD_RECOVERY_S
 from tests.simulation.faults.processes import NodeFault
 from tests.simulation.node import Node
 from tests.simulation.plugins import Fault
@@ -13,8 +12,6 @@ from tests.simulation.runtime.disk import BLOCK_BYTES, Disk
 
 class DiskFault(Fault):
     """A fault that does not control the process, so that the broker can also start, stop and crash during it."""
-
-    extra_recovery_s = HELD_RECOVERY_S
 
     async def inject(self) -> bool:
         node = self.rng.choice(self.simulation.nodes)
@@ -51,6 +48,14 @@ class DiskFault(Fault):
 class HungDisk(DiskFault):
     name = "hung-disk"
 
+    @property
+    def extra_recovery_s(self) -> float:
+        """A cluster member gives up its partitions after log.dir.failure.timeout.ms. Startup waits equally long."""
+        return 30.0 if self.simulation.is_cluster else 0.0
+
+    def draw_properties(self) -> dict[str, object]:
+        return {"odradek.log.dir.stall.timeout.ms": self.rng.choice((500, 1_500, 5_000))}
+
     async def apply(self, node: Node, disk: Disk) -> None:
         process, was_started, started_s = node.process, node.is_started, self.simulation.now_s
         disk.hang_count += 1
@@ -67,7 +72,8 @@ class SlowDisk(DiskFault):
     async def apply(self, node: Node, disk: Disk) -> None:
         disk.delay_s = 0.005 * 200 ** self.rng.random()
         self.record(f"delay_s={disk.delay_s:.3f}")
-        await self.hold()
+        with self.impair(each.host for each in self.simulation.nodes):  # a slow broker keeps its partitions
+            await self.hold()
         disk.delay_s = 0.0
 
 
@@ -75,6 +81,11 @@ class FullDisk(DiskFault):
     """Another program takes most or all of the free space. It may also take what the broker frees."""
 
     name = "full-disk"
+
+    @property
+    def extra_recovery_s(self) -> float:
+        """A cluster member exits after 35 s, or after 65 s if it has the lowest node id."""
+        return 65.0 if self.simulation.is_cluster else 0.0
 
     async def apply(self, node: Node, disk: Disk) -> None:
         left_bytes = self.rng.choice((0, 0, BLOCK_BYTES, 4 * BLOCK_BYTES, 1 << 20, disk.capacity_bytes // 30))

@@ -44,7 +44,7 @@ class Failover(Fault):
             host = await self._wait_for_response_during_commit() or rng.choice(hosts)
         isolate = rng.choice((self._silence, self._block_heartbeats))
         timeout_ms = int(self.scenario.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
-        self.scenario.on_change(self)
+        self.scenario.liveness.allow_recovery(self)
         with self.impair([host]), isolate(host, [Route(host, server) for server in simulation.database.hosts]):
             await self._wait(timeout_ms / 1000 + rng.uniform(0, 8))
         self.record(f"{host} repaired")

@@ -185,6 +185,7 @@ class ClockSkew(Fault):
     """The wall clock jumps forward or backward, and later jumps to the correct time."""
 
     name = "clock-skew"
+    interrupts = ()
 
     async def inject(self) -> bool:
         node = self.rng.choice(self.simulation.nodes)
@@ -200,6 +201,7 @@ class KillCleaner(Fault):
     """Kills a cleaner process while it writes, or while it is idle if it does not start to write soon."""
 
     name = "kill-cleaner"
+    interrupts = ()
 
     async def inject(self) -> bool:
         node, kernel = self.rng.choice(self.simulation.nodes), self.simulation.kernel

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import ClassVar, NamedTuple
 
-from tests.simulation.plugins import Fault
+from tests.simulation.plugins import Fault, Service
 from tests.simulation.runtime.network import Network, Socket
-from tests.simulation.runtime.store import STORE_HOST
+from tests.simulation.runtime.store import REQUEST_TIMEOUT_S, STORE_HOST
 from tests.simulation.simulation import CLIENTS_HOST
 
 
@@ -51,14 +51,12 @@ class ServiceFault(Fault):
 
     Attributes:
         kinds: The names of those methods.
-        is_essential: Whether a broker needs the target in order to serve its partitions.
     """
 
     kinds: ClassVar[Sequence[str]] = (
         *("refuse", "reset", "silence", "silence_one_direction", "delay"),
         *("forget_connections", "stall_connections", "lose_replies"),
     )
-    is_essential: ClassVar[bool] = True
     weight = 2.0
 
     def list_routes(self, host: str) -> list[Route]:
@@ -72,7 +70,7 @@ class ServiceFault(Fault):
         kind = self.rng.choice(self.kinds)
         self.count(f"{self.name}: {kind}")
         self.record(f"{kind} {hosts}")
-        with self.impair(hosts if self.is_essential else ()):
+        with self.impair(hosts):
             await getattr(self, kind)(list(dict.fromkeys(route for host in hosts for route in self.list_routes(host))))
         self.record(f"{kind} {hosts} ended")
         return True
@@ -105,7 +103,8 @@ class ServiceFault(Fault):
 
     async def delay(self, routes: Sequence[Route]) -> None:
         delay_s = round(0.01 * 500 ** self.rng.random(), 3)
-        await self._hold_with(raise_links(self._network, add_reverse_links(routes), "delay_s", delay_s))
+        with self.impair(node.host for node in self.simulation.nodes):  # a slow broker keeps its partitions
+            await self._hold_with(raise_links(self._network, add_reverse_links(routes), "delay_s", delay_s))
 
     async def forget_connections(self, routes: Sequence[Route]) -> None:
         """Silence established connections for good, as a firewall or proxy does that has lost its state."""
@@ -153,10 +152,22 @@ class DatabaseFault(ServiceFault):
 
 
 class StoreFault(ServiceFault):
+    """The faults after which requests to the object store fail immediately."""
+
     name = "store"
-    kinds = (*ServiceFault.kinds, "reject_writes")
-    extra_recovery_s = 120.0
-    """A request fails after two attempts of 30 s. The broker then leaves within 45 s, or retries after a backoff."""
+    kinds = ("refuse", "reset", "lose_replies", "reject_writes")
+    weight = 1.0
+    extra_recovery_s = 40.0
+    """The watchdog checks every 5 s, and a broker leaves once another has used the store for 35 s."""
+
+    @property
+    def interrupts(self) -> Collection[Service]:
+        """A single node needs the store only for old records."""
+        return tuple(Service) if self.simulation.is_cluster else (Service.HEALTH,)
+
+    def draw_properties(self) -> dict[str, object]:
+        """The workloads write too little to reach the default rate, above which the write-ahead log uses the store."""
+        return {"odradek.cluster.wal.inline.bytes.per.second": 0} if self.rng.random() < 0.5 else {}
 
     def list_routes(self, host: str) -> list[Route]:
         return [Route(host, STORE_HOST)]
@@ -170,13 +181,23 @@ class StoreFault(ServiceFault):
             statuses[route.caller].remove(status)
 
 
+class SilentStoreFault(StoreFault):
+    name = "silent-store"
+    kinds = ("silence", "silence_one_direction", "delay", "forget_connections", "stall_connections")
+    extra_recovery_s = StoreFault.extra_recovery_s + 2 * REQUEST_TIMEOUT_S
+    """A request fails only after two attempts have timed out."""
+
+
 class PeerFault(ServiceFault):
     name = "peer"
-    is_essential = False
-    extra_recovery_s = None
+    interrupts = (Service.TRANSACTIONS,)
 
     def is_applicable(self) -> bool:
         return self.scenario.topology.cluster_size > 1
+
+    def impair(self, hosts: Iterable[str]) -> AbstractContextManager[None]:
+        """Any transaction may need these hosts, which keep their partitions."""
+        return super().impair(node.host for node in self.simulation.nodes)
 
     def list_routes(self, host: str) -> list[Route]:
         peers = [node.host for node in self.simulation.nodes if node.host != host]
@@ -188,8 +209,7 @@ class ClientFault(ServiceFault):
     """As in Kafka, a broker that clients cannot reach keeps its partitions. The liveness check has its own host."""
 
     name = "client"
-    is_essential = False
-    extra_recovery_s = None
+    interrupts = ()
 
     def list_routes(self, host: str) -> list[Route]:
         return [Route(CLIENTS_HOST, host)]
@@ -255,7 +275,7 @@ class DatabaseFailover(DatabaseServerFault):
             await asyncio.wait([self.scenario.repair_requested], timeout=self.rng.uniform(0, 15))
             database.promote(next(host for host in database.hosts if host != database.primary_host))
             self.record(f"{database.primary_host} promoted")
-        self.scenario.on_change(self)
+        self.scenario.liveness.allow_recovery(self)
         if self.rng.random() < 0.5:
             await self.hold()
             start()
