@@ -30,11 +30,15 @@ class Claim:
         received_s: When the assignment arrived.
         superseded_s: When another member received the partition in response to a later request.
         position: The next offset to consume, or None if the committed offset must be fetched.
+        member_id: The owner's id when the assignment was last confirmed.
+        epoch: The owner's generation or member epoch at that time.
     """
 
     received_s: float
     superseded_s: float = math.inf
     position: int | None = None
+    member_id: str = ""
+    epoch: int = 0
 
 
 @dataclass
@@ -57,6 +61,7 @@ class Member:
     Attributes:
         epoch: The generation or member epoch.
         claims: By partition index.
+        former_claims: The latest claim that the member has given up, by partition index.
     """
 
     def __init__(self, client: Client, group: Group, instance_id: str | None) -> None:
@@ -66,6 +71,7 @@ class Member:
         self.member_id = ""
         self.epoch = 0
         self.claims: dict[int, Claim] = {}
+        self.former_claims: dict[int, Claim] = {}
         self._simulation = client.simulation
         self._rebalance_timeout_ms = client.rng.choice((5_000, 15_000))
         self._lease_end_s = 0.0
@@ -96,21 +102,26 @@ class Member:
         now_s, added = self._simulation.now_s, [index for index in indexes if index not in self.claims]
         if added or len(indexes) != len(self.claims):
             self._record(f"owns {sorted(indexes)} as {self.member_id} with epoch {self.epoch}")
+        self.former_claims |= {index: claim for index, claim in self.claims.items() if index not in indexes}
         self.claims = {index: self.claims.get(index) or Claim(now_s) for index in sorted(indexes)}
+        for claim in self.claims.values():
+            claim.member_id, claim.epoch = self.member_id, self.epoch
         self._check_not_superseded(indexes, sent_s, "a heartbeat")
         if self.instance_id is None or not (self.group.is_migrating or isinstance(self, ClassicMember)):
             self._lease_end_s = sent_s + 0.9 * min(SESSION_TIMEOUT_MS, self._rebalance_timeout_ms) / 1000
         for other in self.group.members:
             for index in added:
-                if other is self or (claim := other.claims.get(index)) is None:
+                if other is self:
                     continue
-                if now_s < min(self._lease_end_s, other._lease_end_s):
+                if index in other.claims and now_s < min(self._lease_end_s, other._lease_end_s):
                     raise Violation(f"{self.client.name} and {other.client.name} both own partition {index}")
-                if claim.received_s < sent_s:
-                    claim.superseded_s = min(claim.superseded_s, now_s)
+                for claim in (other.claims.get(index), other.former_claims.get(index)):
+                    if claim is not None and claim.received_s < sent_s:
+                        claim.superseded_s = min(claim.superseded_s, now_s)
 
     def _release(self, reason: str) -> None:
         self._record(f"releases {list(self.claims)}: {reason}")
+        self.former_claims |= self.claims
         self.claims, self._lease_end_s = {}, 0.0
 
     async def _request(
@@ -252,6 +263,8 @@ class ConsumerMember(Member):
         if response.error_code:
             self._release(ErrorCode(response.error_code).name)
             self.epoch = 0
+            if self.group.is_migrating:  # an empty group that changes its type repeats its epochs
+                self.former_claims.clear()
             return
         if response.member_epoch < self.epoch:
             raise Violation(f"the epoch of {self.client.name} went from {self.epoch} to {response.member_epoch}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import ClassVar
@@ -11,7 +12,7 @@ from typing import ClassVar
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import GROUP, REQUEST_TIMEOUT_S, TRANSACTION, Client, Retriable, check_error
 from tests.simulation.runtime.kernel import Violation
-from tests.simulation.workloads.committed_offsets import RETRIABLE_ERRORS, CommittedOffsets
+from tests.simulation.workloads.committed_offsets import RETRIABLE_ERRORS, Commit, CommittedOffsets
 from tests.simulation.workloads.coordinators import CoordinatorWorkload
 from tests.simulation.workloads.group_members import (
     SESSION_TIMEOUT_MS,
@@ -138,6 +139,7 @@ class GroupWorkload(CoordinatorWorkload):
             while not must_leave.is_set() and not self._has_converged:
                 try:
                     await member.heartbeat()
+                    await self._send_delayed_commit(member)
                     await self._poll(member)
                 except Retriable as failure:
                     self.record(f"{member.client.name}: {failure}")
@@ -181,26 +183,46 @@ class GroupWorkload(CoordinatorWorkload):
     async def _process(self, member: Member, records: Mapping[int, list[Record]], offsets: dict[int, int]) -> None:
         """Consume records and commit the offsets after them."""
         self._consumed.update(identify(record) for each in records.values() for record in each)
-        connection = await member.client.coordinator(GROUP, self.name)
         commit = self._offsets.begin(member.client.name, offsets, is_possible=True)
-        response = await connection.request(
-            "offset_commit",
-            9,
-            group_id=self.name,
-            generation_id_or_member_epoch=member.epoch,
-            member_id=member.member_id,
-            group_instance_id=member.instance_id,
-            topics=self._offsets.to_topics(commit),
-        )
-        code = max(row.error_code for row in response.topics[0].partitions)
-        if check_error(code, RETRIABLE_ERRORS, commit.metadata, expected=FENCED_COMMIT_ERRORS):
-            self.count(f"offset commit: {ErrorCode(code).name}")
+        if not await self._commit(member, commit, member.member_id, member.epoch):
             self._offsets.mark_rejected(commit)
             return
         member.on_offsets_accepted(offsets, commit.sent_s, commit.metadata)
         self._offsets.mark_applied(commit)
         for index, offset in offsets.items():
             member.claims[index].position = offset
+
+    async def _send_delayed_commit(self, member: Member) -> None:
+        """Deliver a commit that was created before another member received the partition. It must be rejected.
+
+        A request on an abandoned connection can arrive that late, and so can one from an application's worker thread.
+        """
+        superseded = [index for index, claim in member.former_claims.items() if claim.superseded_s < math.inf]
+        if not superseded or self.rng.random() < 0.5:
+            return
+        claim = member.former_claims.pop(index := self.rng.choice(superseded))
+        commit = self._offsets.begin(member.client.name, {index: claim.position or 0}, is_possible=False)
+        if await self._commit(member, commit, claim.member_id, claim.epoch):
+            raise Violation(
+                f"the delayed {commit.metadata} was accepted, although partition {index} had moved: {claim}"
+            )
+
+    async def _commit(self, member: Member, commit: Commit, member_id: str, epoch: int) -> bool:
+        """Make one attempt, and return False if the coordinator has fenced it."""
+        connection = await member.client.coordinator(GROUP, self.name)
+        response = await connection.request(
+            "offset_commit",
+            9,
+            group_id=self.name,
+            generation_id_or_member_epoch=epoch,
+            member_id=member_id,
+            group_instance_id=member.instance_id,
+            topics=self._offsets.to_topics(commit),
+        )
+        code = max(row.error_code for row in response.topics[0].partitions)
+        if check_error(code, RETRIABLE_ERRORS, commit.metadata, expected=FENCED_COMMIT_ERRORS):
+            self.count(f"offset commit: {ErrorCode(code).name}")
+        return not code
 
     async def verify(self) -> None:
         client = Client(self.simulation, f"{self.name} final reader")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from tests.simulation.client import Client
 from tests.simulation.plugins import Workload
@@ -40,13 +40,14 @@ class Recorder:
         self.end_offsets = dict.fromkeys(self.partitions, 0)
         self._writes: dict[str, Write] = {}
 
-    async def create_topic(self) -> None:
+    async def create_topic(self, overrides: Mapping[str, object] | None = None) -> None:
         configs = {
             "cleanup.policy": "delete",
             "retention.ms": -1,
             "retention.bytes": -1,
             "segment.ms": self._rng.choice((2_000, 20_000, 10**9)),
             "compression.type": self._rng.choice(("producer", "producer", "producer", *batches.CODECS)),
+            **(overrides or {}),
         }
         await Client(self._simulation, f"{self.topic} admin").create_topic(self.topic, len(self.partitions), configs)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -18,9 +20,12 @@ from tests.support import batches
 from tests.support.history import share_checker
 from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, find_violations
 from tests.support.history.share_client import GROUP_RESOURCE, OFFSET_RESET
+from tests.support.wire import Struct
 
 TOPIC = GROUP_ID = "queue"
 LOCK_DURATION_MS = 3_000
+MIN_LOCK_DURATION_S = LOCK_DURATION_MS / 1000 - 0.01
+FETCH_WAIT_MS = 2_000
 SESSION_ERRORS = {
     *LEADER_ERRORS,
     *COORDINATOR_ERRORS,
@@ -29,6 +34,44 @@ SESSION_ERRORS = {
     ErrorCode.INVALID_SHARE_SESSION_EPOCH,
     ErrorCode.SHARE_SESSION_NOT_FOUND,
 }
+
+
+@dataclass
+class Session:
+    """A member's share session, which ends with its connection.
+
+    Attributes:
+        alive_s: When the latest request was sent that found the session intact.
+        leadership: The leader's broker instance and leader epoch, in the latest Metadata response on the connection.
+    """
+
+    member_id: str
+    connection: Connection
+    epochs: Iterator[int] = field(default_factory=itertools.count)
+    deliveries: list[Delivery] = field(default_factory=list)
+    alive_s: float = 0.0
+    leadership: Hashable = None
+
+
+@dataclass
+class RecordHistory:
+    """The deliveries of one record.
+
+    Attributes:
+        sent_s: When the record was first sent to the broker.
+        completed_s: When the group's start offset was first seen above the record.
+        leaderships: The number of deliveries that are known to have been made under each `Session.leadership`.
+    """
+
+    sent_s: float
+    completed_s: float = math.inf
+    deliveries: list[Delivery] = field(default_factory=list)
+    leaderships: Counter[Hashable] = field(default_factory=Counter)
+
+    @property
+    def has_one_leader(self) -> bool:
+        """Whether one leader has made all deliveries, so that no lock or delivery count can have been lost."""
+        return len(self.deliveries) in self.leaderships.values()
 
 
 class ShareWorkload(Workload):
@@ -45,8 +88,10 @@ class ShareWorkload(Workload):
     async def set_up(self) -> None:
         self._client = client = Client(self.simulation, "share admin")
         self._ledger = Ledger(self.simulation, (TOPIC, 0))
-        self._deliveries: list[Delivery] = []
-        self._failed_fetch_times_s: list[float] = []
+        self._histories: list[RecordHistory] = []  # by offset
+        self._completed_offsets: set[int] = set()  # whose acceptance or rejection has been confirmed
+        self._start_offset = 0  # the highest that the share coordinator has reported
+        self._lost_fetches: list[tuple[float, float]] = []  # the period in which each may have acquired records
         self._member_ids = (f"member-{number}" for number in itertools.count())
         self._is_drained, epoch = False, 0
         await client.create_topic(TOPIC, 1, {"retention.ms": -1, "internal.segment.bytes": 2_000})
@@ -74,57 +119,103 @@ class ShareWorkload(Workload):
         await client.retry(heartbeat)
 
     async def run(self) -> None:
-        clients = [Client(self.simulation, f"share consumer {number}") for number in range(self.rng.randint(2, 3))]
+        clients = [Client(self.simulation, f"share consumer {number}") for number in range(self.rng.randint(2, 4))]
         await asyncio.gather(self._produce(), *(client.retry(partial(self._run_member, client)) for client in clients))
 
     async def _produce(self) -> None:
         while not self.scenario.is_ending:
-            now_ms, count = self.simulation.now_ms(), self.rng.randint(1, 4)
+            now_ms, count = self.simulation.now_ms(), self.rng.randint(1, 6)
+            self._histories += [RecordHistory(self.simulation.now_s) for _ in range(count)]
             await self._ledger.append([batches.Record(self.rng.randbytes(8), timestamp=now_ms) for _ in range(count)])
-            await self.think(1)
+            await self.think(1.5)
         await self._client.retry(self._check_drained)
         self._is_drained = True
 
     async def _check_drained(self) -> None:
-        connection = await self._client.coordinator(GROUP, GROUP_ID)
+        await self._check_stored_state(self._client)
+        if self._start_offset != len(self._histories):
+            raise Retriable(f"the group is at offset {self._start_offset} of {len(self._histories)}")
+
+    async def _probe_stored_state(self, client: Client) -> None:
+        try:
+            await self._check_stored_state(client)
+        except Retriable:
+            client.forget_metadata()
+
+    async def _check_stored_state(self, client: Client) -> None:
+        """Check that the share coordinator has everything that was confirmed, because a new leader would load that."""
+        connection = await client.coordinator(GROUP, GROUP_ID)
+        start_offset, completed_count = self._start_offset, len(self._completed_offsets)
         [group] = (await connection.request("describe_share_group_offsets", 1, groups=[{"group_id": GROUP_ID}])).groups
         check_error(group.error_code, COORDINATOR_ERRORS, "DescribeShareGroupOffsets")
         [row] = group.topics[0].partitions
         check_error(row.error_code, SESSION_ERRORS, "DescribeShareGroupOffsets")
-        if row.start_offset != len(self._ledger.records):
-            raise Retriable(f"the group is at offset {row.start_offset} of {len(self._ledger.records)}")
+        if row.start_offset < 0:  # as in Kafka, this is also the result if the share coordinator is unavailable
+            raise Retriable("the start offset is unknown")
+        if row.start_offset < start_offset or row.lag > len(self._histories) - completed_count:
+            raise Violation(
+                f"the stored state is {row}, after the start offset {start_offset} and after confirmed "
+                f"acknowledgements of {completed_count} of {len(self._histories)} records"
+            )
+        for history in self._histories[self._start_offset : row.start_offset]:
+            history.completed_s = self.simulation.now_s
+        self._start_offset = max(self._start_offset, row.start_offset)
 
     async def _run_member(self, client: Client) -> None:
         """Consume with a new member id and session until the first error, and then disconnect."""
-        member_id, epochs = next(self._member_ids), itertools.count()
-        connection = await client.leader(self._ledger.partition)
-
-        def describe_session(**fields: Any) -> dict[str, Any]:
-            topics = [{"topic_id": self._topic_id, "partitions": [{"partition_index": 0, **fields}]}]
-            return {"group_id": GROUP_ID, "member_id": member_id, "share_session_epoch": next(epochs), "topics": topics}
-
+        session = Session(next(self._member_ids), await client.leader(self._ledger.partition))
         try:
+            await self._update_leadership(session)
             while not self._is_drained:
-                deliveries = await self._acquire(connection, describe_session())
-                await self.think(LOCK_DURATION_MS / 1000 if self.rng.random() < 0.05 else 0.3)
+                deliveries = await self._acquire(session)
+                await self._process()
                 if self.rng.random() < 0.02:
                     raise Retriable("the consumer has crashed")
                 if deliveries := [each for each in deliveries if self.rng.random() < 0.97]:
-                    rows = [self._decide(delivery) for delivery in deliveries]
-                    await self._acknowledge(connection, describe_session(acknowledgement_batches=rows), deliveries)
+                    await self._acknowledge(session, deliveries)
+                    if self.rng.random() < 0.5:
+                        await self._probe_stored_state(client)
         finally:
-            connection.close()
-            for delivery in self._deliveries:
-                if delivery.member == member_id:
-                    delivery.given_up_s = min(delivery.given_up_s, self.simulation.now_s)
+            session.connection.close()
+            for delivery in session.deliveries:  # the broker may have noticed the disconnection first
+                if delivery.confirmed_s == math.inf:
+                    delivery.given_up_s = min(delivery.given_up_s, max(session.alive_s, delivery.requested_s))
 
-    async def _acquire(self, connection: Connection, session: dict[str, Any]) -> list[Delivery]:
-        requested_s, count, mode = self.simulation.now_s, self.rng.randint(1, 12), self.rng.randrange(2)
-        limits = {"max_records": count, "batch_size": count, "max_wait_ms": 2_000, "min_bytes": 1}
+    async def _process(self) -> None:
+        """Wait, mostly until a moment that all members share, so that their state writes overlap."""
+        if self.rng.random() < 0.25:
+            await self.think(LOCK_DURATION_MS / 1000 if self.rng.random() < 0.2 else 0.3)
+        else:
+            await asyncio.sleep(-self.simulation.now_s % self.scenario.time_scale + 0.01 * self.rng.random() ** 4)
+
+    async def _update_leadership(self, session: Session) -> bool:
+        """Return whether the session's broker has been the leader without interruption since the previous call."""
+        response = await session.connection.request("metadata", 12, topics=[{"name": TOPIC}])
+        check_error(response.topics[0].error_code, LEADER_ERRORS, "Metadata")
+        [row], previous = response.topics[0].partitions, session.leadership
+        if row.leader_id < 0:
+            raise Retriable("the partition has no leader")
+        session.leadership = self.simulation.nodes[row.leader_id - 1].broker, row.leader_epoch
+        return session.leadership == previous
+
+    async def _request(self, session: Session, api: str, partition: dict[str, Any], **values: Any) -> Struct:
+        topics = [{"topic_id": self._topic_id, "partitions": [{"partition_index": 0, **partition}]}]
+        identity = {"group_id": GROUP_ID, "member_id": session.member_id, "share_session_epoch": next(session.epochs)}
+        sent_s = self.simulation.now_s
+        response = await session.connection.request(api, 2, topics=topics, **identity, **values)
+        if not response.error_code:
+            session.alive_s = sent_s
+        return response
+
+    async def _acquire(self, session: Session) -> list[Delivery]:
+        requested_s, count, mode = self.simulation.now_s, self.rng.choice((1, 2, 3, 12)), self.rng.randrange(2)
+        limits = {"max_records": count, "batch_size": count, "max_wait_ms": FETCH_WAIT_MS, "min_bytes": 1}
+        if not session.connection.is_open:
+            raise Retriable("ShareFetch: disconnected")
         try:
-            response = await connection.request("share_fetch", 2, **session, **limits, share_acquire_mode=mode)
+            response = await self._request(session, "share_fetch", {}, **limits, share_acquire_mode=mode)
         except Retriable:
-            self._failed_fetch_times_s.append(self.simulation.now_s)
+            self._lost_fetches.append((requested_s, self.simulation.now_s + FETCH_WAIT_MS / 1000))
             raise
         rows = [row for topic in response.responses for row in topic.partitions]
         for row in (response, *rows):
@@ -132,14 +223,19 @@ class ShareWorkload(Workload):
         records = [record for row in rows for record in batches.parse_records(row.records or b"")]
         self._ledger.check(records, 0, allows_gaps=True)
         deliveries = [
-            Delivery(session["member_id"], offset, entry.delivery_count, requested_s, self.simulation.now_s)
+            Delivery(session.member_id, offset, entry.delivery_count, requested_s, self.simulation.now_s)
             for row in rows
             for entry in row.acquired_records
             for offset in range(entry.first_offset, entry.last_offset + 1)
         ]
         if missing := {each.offset for each in deliveries} - {record.offset for record in records}:
             raise Violation(f"ShareFetch acquired the offsets {sorted(missing)} without returning their records")
-        self._deliveries += deliveries
+        session.deliveries += deliveries
+        for delivery in deliveries:
+            self._histories[delivery.offset].deliveries.append(delivery)
+        if deliveries and await self._update_leadership(session):
+            for delivery in deliveries:
+                self._histories[delivery.offset].leaderships[session.leadership] += 1
         return sorted(deliveries, key=lambda each: each.offset)
 
     def _decide(self, delivery: Delivery) -> dict[str, Any]:
@@ -147,28 +243,38 @@ class ShareWorkload(Workload):
         delivery.given_up_s = self.simulation.now_s
         return {"first_offset": delivery.offset, "last_offset": delivery.offset, "acknowledge_types": types}
 
-    async def _acknowledge(self, connection: Connection, session: dict[str, Any], deliveries: list[Delivery]) -> None:
-        response = await connection.request("share_acknowledge", 2, **session)
+    async def _acknowledge(self, session: Session, deliveries: list[Delivery]) -> None:
+        rows = [self._decide(delivery) for delivery in deliveries]
+        response = await self._request(session, "share_acknowledge", {"acknowledgement_batches": rows})
         code = response.error_code or response.responses[0].partitions[0].error_code
         check_error(code, SESSION_ERRORS, "ShareAcknowledge", expected=[ErrorCode.INVALID_RECORD_STATE])
         self.count("share: lost lock" if code else "share: confirmed acknowledgement")
         for delivery in deliveries:
             if code:
                 delivery.ack_type = None
-            else:
-                delivery.confirmed_s = self.simulation.now_s
+                continue
+            delivery.confirmed_s = self.simulation.now_s
+            if delivery.ack_type != RELEASE:
+                self._completed_offsets.add(delivery.offset)
+        first = deliveries[0]
+        is_early = code and self.simulation.now_s < first.requested_s + MIN_LOCK_DURATION_S
+        if is_early and await self._update_leadership(session) and self._histories[first.offset].has_one_leader:
+            raise Violation(f"a lock was lost before its timeout, and without a change of the leader: {deliveries}")
 
     async def verify(self) -> None:
-        outages = [(-math.inf, math.inf)] if self.scenario.faults or self.simulation.is_cluster else []
-        rules = Rules(self._delivery_limit, LOCK_DURATION_MS / 1000 - 0.01, outages)
-        by_offset: list[list[Delivery]] = [[] for _ in self._ledger.records]
-        for delivery in self._deliveries:
-            by_offset[delivery.offset].append(replace(delivery, offset=0))
-        for offset, deliveries in enumerate(by_offset):
-            found = find_violations(deliveries, 1, rules)
+        for offset, history in enumerate(self._histories):
+            deliveries = [replace(delivery, offset=0) for delivery in history.deliveries]
+            outages = [] if history.has_one_leader else [(-math.inf, math.inf)]
+            found = find_violations(deliveries, 1, Rules(self._delivery_limit, MIN_LOCK_DURATION_S, outages))
             # A fetch whose response was lost may have used up a delivery.
-            count, since_s = max(((each.count, each.requested_s) for each in deliveries), default=(0, 0))
-            if count + sum(time_s > since_s for time_s in self._failed_fetch_times_s) >= self._delivery_limit:
+            count, since_s = max(((each.count, each.requested_s) for each in deliveries), default=(0, history.sent_s))
+            if count + self._count_lost_fetches(since_s, history.completed_s) >= self._delivery_limit:
                 found.pop(share_checker.Violation.LOST, None)
+            if count > len(deliveries) + self._count_lost_fetches(history.sent_s, history.completed_s):
+                found[share_checker.Violation.DELIVERY_COUNT] = deliveries
             if found:
                 raise Violation(f"offset {offset} of {TOPIC}: {[each.value for each in found]}: {deliveries}")
+
+    def _count_lost_fetches(self, start_s: float, end_s: float) -> int:
+        """Return the number of fetches without a response that the broker may have served in a period."""
+        return sum(sent_s < end_s and start_s < failed_s for sent_s, failed_s in self._lost_fetches)

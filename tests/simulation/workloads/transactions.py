@@ -16,6 +16,8 @@ from tests.simulation.workloads.recorder import Recorder
 from tests.simulation.workloads.transactional_producer import FENCING_ERRORS, TransactionalId, TransactionalProducer
 from tests.support.history.model import Transaction, TransactionOutcome
 
+TIERED_CONFIGS = {"remote.storage.enable": "true", "local.retention.bytes": 1, "segment.ms": 3_000}
+
 
 async def transact(
     workload: Workload,
@@ -74,30 +76,44 @@ async def recover(producer: TransactionalProducer) -> bool:
 class TransactionsWorkload(CoordinatorWorkload):
     name = "transactions"
 
+    def draw_properties(self) -> dict[str, object]:
+        self._is_tiered = not self.scenario.topology.cluster_size and self.rng.random() < 0.6
+        if not self._is_tiered:
+            return super().draw_properties()
+        interval_ms = round(2_000 * self.scenario.time_scale)
+        return super().draw_properties() | {
+            "log.initial.task.delay.ms": 0,
+            "log.retention.check.interval.ms": interval_ms,
+            "remote.log.manager.task.interval.ms": interval_ms,
+        }
+
     async def set_up(self) -> None:
-        self._recorder = Recorder(self, self.name, self.rng.randint(1, 4))
+        self._recorder = Recorder(self, self.name, self.rng.choice((1, 1, 2, 2, 4)))
         self._numbers = itertools.count()
-        await self._recorder.create_topic()
+        await self._recorder.create_topic(TIERED_CONFIGS if self._is_tiered else None)
         await self.compact_often(TRANSACTION)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as self._tasks:
-            for _ in range(self.rng.randint(1, 3)):
-                self._tasks.create_task(self._run_application())
+            for is_slow in [False] * self.rng.randint(1, 2) + [True] * self.rng.choice((0, 2, 3, 4)):
+                self._tasks.create_task(self._run_application(is_slow=is_slow))
             self._tasks.create_task(self._produce_without_transactions())
             self._tasks.create_task(self._recorder.consume("committed reader", is_committed=True))
             if self.rng.random() < 0.3:
                 self._tasks.create_task(self._recorder.consume("uncommitted reader", is_committed=False))
 
-    async def _run_application(self) -> None:
-        """Run one instance after another. Only the timeout can end the transaction of an id that is given up."""
+    async def _run_application(self, *, is_slow: bool) -> None:
+        """Run one instance after another. Only the timeout can end the transaction of an id that is given up.
+
+        The transactions of a slow application span faults, segments and other transactions, and often time out.
+        """
         owner, version = None, 1
         while not self.scenario.is_ending:
             if owner is None or self.rng.random() < 0.2:
                 owner, version = TransactionalId(f"id-{next(self._numbers)}"), self.rng.randint(1, 2)
             elif self.rng.random() < 0.1:
                 version = 2
-            await self._run_instance(await self._start_instance(owner, version))
+            await self._run_instance(await self._start_instance(owner, version), is_slow=is_slow)
         if owner is not None:  # the coordinator must still work for this id
             producer = await self._start_instance(owner, version)
             while not await self._transact(producer, is_last=True):
@@ -110,10 +126,10 @@ class TransactionsWorkload(CoordinatorWorkload):
         await producer.init()
         return producer
 
-    async def _run_instance(self, producer: TransactionalProducer) -> None:
+    async def _run_instance(self, producer: TransactionalProducer, *, is_slow: bool) -> None:
         """Return when the instance has failed or crashed, or is considered dead although it continues as a zombie."""
         while not self.scenario.is_ending:
-            transaction = self._tasks.create_task(self._transact(producer))
+            transaction = self._tasks.create_task(self._transact(producer, is_slow=is_slow))
             if self.rng.random() < 0.15:
                 await asyncio.wait([transaction], timeout=0.001 * 2000 ** self.rng.random())
                 transaction.add_done_callback(lambda _: producer.client.close())
@@ -126,16 +142,18 @@ class TransactionsWorkload(CoordinatorWorkload):
                 await self.think(2.5)
         producer.client.close()
 
-    async def _transact(self, producer: TransactionalProducer, *, is_last: bool = False) -> bool:
+    async def _transact(self, producer: TransactionalProducer, *, is_slow: bool = False, is_last: bool = False) -> bool:
         async def write(name: str) -> None:
-            for _ in range(self.rng.randint(1, 2)):
+            for _ in range(self.rng.randint(1, 2) + is_slow):
                 was_fenced = producer.is_fenced
                 for _ in range(self.rng.randint(1, 3)):
                     await self._recorder.enqueue(producer, transaction=name, large_probability=0.003)
                 await producer.flush()
                 if was_fenced:
                     raise Violation(f"records of {name} were accepted from a fenced instance")
-                if not is_last and self.rng.random() < 0.6:
+                if is_slow:
+                    await self.scenario.sleep(self.rng.uniform(1, 10))
+                elif not is_last and self.rng.random() < 0.6:
                     await asyncio.sleep(self.rng.uniform(3, 7) if self.rng.random() < 0.1 else self.rng.random())
 
         with suppress(Rejected):
