@@ -14,7 +14,8 @@ from tests.simulation.runtime.network import Socket
 from tests.simulation.runtime.store import STORE_HOST
 from tests.simulation.simulation import CLIENTS_HOST
 
-DELAYS_S = (0.005, 0.02, 0.1)
+DATABASE_DELAYS_S = (0.005, 0.02)
+STORE_DELAYS_S = (0, 0.1, 0.5)
 RESPONSE_TIMEOUT_S = 5.0
 
 
@@ -26,7 +27,7 @@ class Failover(Fault):
 
     name = "failover"
     probability = 0.7
-    weight = 4.0
+    weight = 6.0
     _is_active = False
 
     def is_applicable(self) -> bool:
@@ -37,22 +38,22 @@ class Failover(Fault):
             return False
         self._is_active = True
         simulation, rng = self.simulation, self.rng
-        hosts, servers = [node.host for node in simulation.nodes], [*simulation.database.hosts, STORE_HOST]
-        links = add_reverse_links([Route(host, server) for host in hosts for server in servers])
-        with raise_links(simulation.network, links, "delay_s", rng.choice(DELAYS_S)):
-            await self._wait(rng.uniform(0, 2))
+        hosts = [node.host for node in simulation.nodes]
+        with self._delay(simulation.database.hosts, DATABASE_DELAYS_S), self._delay([STORE_HOST], STORE_DELAYS_S):
+            await asyncio.sleep(rng.uniform(0, 2))
             host = await self._wait_for_response_during_commit() or rng.choice(hosts)
         isolate = rng.choice((self._silence, self._block_heartbeats))
         timeout_ms = int(self.scenario.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
         self.scenario.liveness.allow_recovery(self)
         with self.impair([host]), isolate(host, [Route(host, server) for server in simulation.database.hosts]):
-            await self._wait(timeout_ms / 1000 + rng.uniform(0, 8))
+            await asyncio.sleep(timeout_ms / 1000 + rng.uniform(1, 7))
         self.record(f"{host} repaired")
         self._is_active = False
         return True
 
-    async def _wait(self, duration_s: float) -> None:
-        await asyncio.wait([self.scenario.repair_requested], timeout=duration_s)
+    def _delay(self, servers: Sequence[str], delays_s: Sequence[float]) -> AbstractContextManager[None]:
+        routes = [Route(node.host, server) for node in self.simulation.nodes for server in servers]
+        return raise_links(self.simulation.network, add_reverse_links(routes), "delay_s", self.rng.choice(delays_s))
 
     def _find_relays(self, host: str, purpose: str) -> list[Relay]:
         relays = self.simulation.database.relays

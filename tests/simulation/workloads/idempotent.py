@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from odradek.protocol.errors import ErrorCode
-from tests.simulation.client import LEADER_ERRORS, Client, Retriable, check_error
+from tests.simulation.client import LEADER_ERRORS, Client, Connection, Retriable, check_error
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.producer import MAX_IN_FLIGHT, Producer, ProducerBatch
@@ -18,6 +18,7 @@ from tests.support.raw_client import fetch_row, fetch_values
 
 LATEST_TIMESTAMP = -1
 PROBE_TIMEOUT_S = 3.0
+MAX_REQUEST_GAP_S = 0.01
 MAX_RETRY_AGE_MS = 600_000
 """Far less than producer.id.expiration.ms."""
 
@@ -39,6 +40,7 @@ class IdempotentWorkload(Workload):
             self._produce("non-idempotent producer", 5, is_idempotent=False),
             self._recorder.consume("reader", is_committed=self.rng.random() < 0.3),
             *(self._probe_end_offsets(node.id) for node in self.simulation.nodes),
+            *(self._produce_to_broker(node.id) for node in self.simulation.nodes if self.simulation.is_cluster),
         )
 
     async def _produce(
@@ -83,6 +85,27 @@ class IdempotentWorkload(Workload):
 
         await producer.client.retry(attempt)
         self.count("idempotent: late retry")
+
+    async def _produce_to_broker(self, node_id: int) -> None:
+        """Send pairs of overlapping requests to one broker, like a client with arbitrarily old metadata."""
+        client = Client(self.simulation, f"producer of broker {node_id}")
+
+        async def send(connection: Connection, delay_s: float) -> None:
+            await asyncio.sleep(delay_s)
+            self._recorder.add_producer(producer := Producer(client, is_idempotent=False), is_idempotent=False)
+            batches = [await self._recorder.enqueue(producer, each) for each in self._recorder.partitions]
+            rows = await producer.request(connection, batches)
+            for batch in batches:
+                row = rows[batch.partition]
+                if not check_error(row.error_code, (), f"Produce of {client.name}", expected=LEADER_ERRORS):
+                    batch.offset = row.base_offset
+                    producer.on_acknowledged(batch)
+
+        while not self.scenario.is_ending:
+            with suppress(Retriable):
+                connection = await client.connect(node_id)
+                await asyncio.gather(send(connection, 0), send(connection, self.rng.uniform(0, MAX_REQUEST_GAP_S)))
+            await self.think(2)
 
     async def _probe_end_offsets(self, node_id: int) -> None:
         """Ask one broker about all partitions, like a client with arbitrarily old metadata."""
