@@ -26,7 +26,7 @@ from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import ClusterHosting
-from odradek.broker.cluster.membership.leadership import LeadershipManager
+from odradek.broker.cluster.membership.leadership import LeadershipManager, active_brokers, find_failed_brokers
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
 from odradek.broker.cluster.peers.client import PeerClient
@@ -204,6 +204,7 @@ class ClusterMode:
             step("cluster membership", self.membership.join),
             step("metadata log", partial(self._load_metadata, shared)),
             step("log recovery", self._reset_cache),
+            step("free space", self._check_free_space),
             # 3. From here on, other brokers may assign partitions to this one.
             step("cluster metadata", partial(self._start_hosting, shared)),
             *shared.services,
@@ -366,6 +367,17 @@ class ClusterMode:
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         await storage.load_logs(self.controller.image)
         await self.remote_reader.start()
+
+    async def _check_free_space(self) -> None:
+        """Fail instead of taking partitions from other brokers and then rejecting their writes."""
+        image = self.controller.image
+        failed_ids = {broker.broker_id for broker in find_failed_brokers(image, self.membership.current)}
+        if not set(active_brokers(image)) - failed_ids - {self.context.writer.node_id}:
+            return  # the only broker can at least serve reads
+        for log_dir in self.storage.logs.dirs:
+            await self.storage.log_dir_monitor.check(log_dir)
+            if log_dir.disk.is_full:
+                raise ClusterError(f"log directory {log_dir.path} is full although its cache is empty; free some space")
 
     async def _start_hosting(self, shared: SharedSteps) -> None:
         storage, context, controller = self.storage, self.context, self.controller
