@@ -153,22 +153,26 @@ class Scenario:
             while (remaining_s := end_s - self.simulation.now_s) > 0:
                 delay_s = self._rng.expovariate(1 / interval_s)
                 await asyncio.sleep(min(delay_s, remaining_s + 0.001))
-                is_exclusive = self.is_sequential and any(fault.interrupts for fault in self.active_faults)
-                faults = [fault for fault in self.faults if not (is_exclusive and fault.interrupts)]
-                if faults and delay_s < remaining_s:
-                    [fault] = self._rng.choices(faults, [fault.weight for fault in faults])
-                    tasks.create_task(self._inject(fault))
+                if delay_s < remaining_s:
+                    tasks.create_task(self._inject_any())
             self.repair_requested.set_result(None)
 
-    async def _inject(self, fault: Fault) -> None:
-        self.active_faults.append(fault)
-        allowance = self.liveness.allow_recovery(fault)
-        if await fault.inject():
-            self.simulation.timeline.counts[f"fault: {fault.name}"] += 1
-            self.liveness.allow_recovery(fault)
-        else:
+    async def _inject_any(self) -> None:
+        """Try the kinds of faults in a weighted random order, until one has a target."""
+        for fault in sorted(self.faults, key=lambda fault: self._rng.expovariate(fault.weight)):
+            if self.repair_requested.done():
+                return
+            if self.is_sequential and fault.interrupts and any(each.interrupts for each in self.active_faults):
+                continue
+            self.active_faults.append(fault)
+            allowance = self.liveness.allow_recovery(fault)
+            is_injected = await fault.inject()
+            self.active_faults.remove(fault)
+            if is_injected:
+                self.simulation.timeline.counts[f"fault: {fault.name}"] += 1
+                self.liveness.allow_recovery(fault)
+                return
             self.liveness.allowances.remove(allowance)
-        self.active_faults.remove(fault)
 
     def _record(self, text: str) -> None:
         self.simulation.timeline.record("scenario", text)

@@ -199,8 +199,10 @@ class Liveness(Check):
 
     def allow_recovery(self, fault: Fault) -> Allowance:
         """Set a new deadline, because a fault has begun, changed or ended."""
-        now_s = self.simulation.now_s
-        self.allowances.append(Allowance(fault, now_s + self._recovery_s + fault.extra_recovery_s))
+        # The change may move partitions to a broker that has another fault.
+        faults = [each for each in self.scenario.active_faults if Service.REQUESTS in each.interrupts]
+        extra_s = max(each.extra_recovery_s for each in (fault, *faults))
+        self.allowances.append(Allowance(fault, self.simulation.now_s + self._recovery_s + extra_s))
         return self.allowances[-1]
 
     async def outlast_deadline(self, fault: Fault) -> None:
@@ -259,14 +261,15 @@ class Liveness(Check):
 
     def _get_deadline_s(self, service: Service, started_s: float) -> float:
         """A broker notices a fault only when it uses the affected resource, so even a late probe gets some time."""
-        extra_s = max((f.extra_recovery_s for f in self.scenario.active_faults if service in f.interrupts), default=0)
-        return max(
-            started_s + SLACK_S + extra_s,
+        faults = [fault for fault in self.scenario.active_faults if service in fault.interrupts]
+        deadlines_s = (
+            started_s + SLACK_S,
+            *(started_s + self._recovery_s + fault.extra_recovery_s for fault in faults if fault.is_latent),
             *(each.deadline_s for each in self.allowances if service in each.fault.interrupts),
             # A fault that holds a broker may crash it or start it at any time.
             *(node.changed_s + self._recovery_s for node in self.simulation.nodes if node.is_held),
-            0,
         )
+        return max(deadlines_s)
 
     async def _check_health(self, _: int) -> None:
         for node in self._find_healthy_nodes(Service.HEALTH):

@@ -157,6 +157,7 @@ class StoreFault(ServiceFault):
     name = "store"
     kinds = ("refuse", "reset", "lose_replies", "reject_writes")
     weight = 1.0
+    is_latent = True
     extra_recovery_s = 40.0
     """The watchdog checks every 5 s, and a broker leaves once another has used the store for 35 s."""
 
