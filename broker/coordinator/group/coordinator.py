@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -51,6 +51,7 @@ from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, Grou
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
+from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.runtime import MAX_CHUNK_RECORDS, TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
@@ -117,7 +118,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
-        shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
 
     NAME = "group-coordinator"
@@ -143,10 +143,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
-        shards_move: bool = False,
     ) -> None:
         # Set before the base class is initialized, because shards depend on them.
-        self._shards_move = shards_move
         self._config = config
         self._image = image
         self._consumer_config = consumer_config
@@ -187,7 +185,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         super().on_metadata_update(delta, image)
         if delta.deleted_topics:
-            self.on_topics_deleted(topic.name for topic in delta.deleted_topics)
+            self.on_topics_deleted({topic.name: topic.topic_id for topic in delta.deleted_topics})
         if delta.created_topics or delta.changed_acl_ids or self._context.regex_refresh_offset < 0:
             self._context.regex_refresh_offset = image.end_offset - 1
         self._notify_topic_changes(delta)
@@ -239,10 +237,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return shard
 
     def _on_shard_loaded(self, partition: int, shard: GroupCoordinatorShard) -> None:
-        if shard.share_groups:
-            self._runtime.submit(partition, GroupCoordinatorShard.remove_deleted_share_topics)
-        if self._shards_move:
-            self._runtime.submit(partition, lambda _: shard.delete_orphaned_offsets(self._image()))
+        """Complete the deletions of topics that a crash, an outage or a change of the leader has interrupted."""
+        self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
+        self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
+
+    def _submit_with_retries(
+        self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[None]]
+    ) -> None:
+        submit_with_retries(partial(self._runtime.submit_when_loaded, partition), self._timers, operation)
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:
         """Return a consumer group's effective config: broker defaults plus group overrides.
@@ -613,14 +615,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             lambda chunk: self._runtime.execute(partition, lambda shard: shard.delete_offsets(group_id, chunk)),
         )
 
-    def on_topics_deleted(self, topics: Iterable[str]) -> None:
-        """Delete the offsets of deleted topics in every group."""
-        deleted = frozenset(topics)
-        if not deleted:
-            return
+    def on_topics_deleted(self, topic_ids: dict[str, bytes]) -> None:
+        """Delete the offsets of deleted topics in every group, given their ids by name."""
         for partition in sorted(self._runtime.partitions()):
-            self._runtime.submit_when_loaded(partition, lambda shard: shard.delete_topic_offsets(deleted))
-            self._runtime.submit(partition, GroupCoordinatorShard.remove_deleted_share_topics)
+            self._submit_with_retries(partition, lambda shard: shard.delete_topic_offsets(topic_ids))
+            self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""

@@ -178,17 +178,25 @@ class OffsetMetadataManager:
         for key in self._offset_keys(group_id):
             yield offset_tombstone(key)
 
-    def tombstones_for_topics(self, topics: frozenset[str]) -> Iterator[CoordinatorRecord]:
-        """Yield tombstones for the offsets of these topics in all groups."""
+    def tombstones_for_topics(self, topic_ids: dict[str, bytes]) -> Iterator[CoordinatorRecord]:
+        """Yield tombstones for the offsets of these topics in all groups, but not for those of a recreated topic."""
         for group_id, group_offsets in self._offsets_by_group.copy().items():
             if group_id not in self._open_transactions_by_group:
-                for topic in topics.intersection(group_offsets):
-                    for partition in list(group_offsets[topic]):
-                        yield offset_tombstone(OffsetKey(group_id, topic, partition))
+                for topic in sorted(topic_ids.keys() & group_offsets.keys()):
+                    for partition, committed in group_offsets[topic].copy().items():
+                        if _filter_by_topic_id(committed, topic_ids[topic]) is not None:
+                            yield offset_tombstone(OffsetKey(group_id, topic, partition))
         for group_id in self._open_transactions_by_group:
             for key in self._offset_keys(group_id):
-                if key.topic in topics:
+                if key.topic in topic_ids and not self._has_offset_of_other_topic(key, topic_ids[key.topic]):
                     yield offset_tombstone(key)
+
+    def _has_offset_of_other_topic(self, key: OffsetKey, topic_id: bytes) -> bool:
+        """Return whether a committed or pending offset of a key belongs to another topic with the same name."""
+        producer_ids = self._open_transactions_by_group[key.group_id]
+        offsets = [self._pending_by_producer[producer_id].get(key) for producer_id in producer_ids]
+        offsets.append(self.get_group_offsets(key.group_id).get(key.topic, {}).get(key.partition))
+        return any(each is not None and _filter_by_topic_id(each, topic_id) is None for each in offsets)
 
     def tombstones_for_missing_topics(self, image: MetadataImage) -> Iterator[CoordinatorRecord]:
         """Yield tombstones for the committed offsets of topics that are not in the image, or have been recreated."""

@@ -554,12 +554,12 @@ class GroupCoordinatorShard:
         self._stats.offset_deletions += len(records)
         return CoordinatorResult(codes, list(records.values()))
 
-    def delete_topic_offsets(self, topics: frozenset[str]) -> CoordinatorResult[None]:
-        """Delete the offsets of the given topics in all groups."""
-        return bulk_result(None, self._count_deletions(self.offsets.tombstones_for_topics(topics)))
+    def delete_topic_offsets(self, topic_ids: dict[str, bytes]) -> CoordinatorResult[None]:
+        """Delete the offsets of deleted topics in all groups, given their ids by name."""
+        return bulk_result(None, self._count_deletions(self.offsets.tombstones_for_topics(topic_ids)))
 
     def delete_orphaned_offsets(self, image: MetadataImage) -> CoordinatorResult[None]:
-        """Delete the offsets of topics that were deleted while no broker had this shard loaded."""
+        """Delete the offsets of topics that were deleted before this shard was loaded."""
         return bulk_result(None, self._count_deletions(self.offsets.tombstones_for_missing_topics(image)))
 
     def _count_deletions(self, tombstones: Iterator[CoordinatorRecord]) -> Iterator[CoordinatorRecord]:

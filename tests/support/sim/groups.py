@@ -204,7 +204,7 @@ class GroupRig:
         time: SimTime | None = None,
         partition_count: int = 4,
         is_started: bool = True,
-        is_clustered: bool = False,
+        topics: dict[str, TopicImage] | None = None,
         **config: Any,
     ) -> None:
         self.log = log or MemoryLog()
@@ -218,6 +218,7 @@ class GroupRig:
         self.configs: dict[tuple[int, str], dict[str, str]] = {}
         self.add_topic("t", 3)
         self.add_topic("u", 1)
+        self.topics = self.topics if topics is None else topics
         self.authorizer: StandardAuthorizer | None = None
         self.end_offset = 0  # of the metadata log
         self.created: list[str] = []
@@ -243,7 +244,6 @@ class GroupRig:
             persister=self.persister,
             list_end_offsets=self._list_end_offsets,
             run_in_executor=run_inline,
-            shards_move=is_clustered,
         )
         handlers = (
             FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID, self.image, StubCoordinator()),
@@ -261,9 +261,9 @@ class GroupRig:
 
     def restarted(self, **config: Any) -> GroupRig:
         """Return a new rig loaded from the same log, as after a crash."""
-        rig = GroupRig(log=self.log, time=self.time, partition_count=self.partition_count, **config)
+        rig = GroupRig(log=self.log, time=self.time, partition_count=self.partition_count, topics=self.topics, **config)
         rig._uuids = itertools.count(1000)
-        rig.topics, rig.configs, rig.features = self.topics, self.configs, self.features
+        rig.configs, rig.features = self.configs, self.features
         rig._topic_numbers = self._topic_numbers
         rig.persister.states = self.persister.states
         return rig
@@ -275,6 +275,9 @@ class GroupRig:
         topic_id = next(self._topic_numbers).to_bytes(16, "big")
         self.topics[name] = topic_image(name, topic_id, partition_count)
         return topic_id
+
+    def delete_topic(self, name: str) -> None:
+        self.coordinator.on_topics_deleted({name: self.topics.pop(name).topic_id})
 
     def image(self) -> MetadataImage:
         return MetadataImage(

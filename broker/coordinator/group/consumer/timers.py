@@ -14,18 +14,15 @@ It is retried if its write fails, because the member would otherwise keep its pa
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitOperation
+from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
-from odradek.protocol.errors import ErrorCode
 
 FenceCallback = Callable[[str, str, str, int | None], CoordinatorResult[None]]
 """Removes a member. Takes the group id, member id, reason and expected member epoch (None for any)."""
-
-FENCE_RETRY_BACKOFF_MS = 500
 
 _SESSION_TIMEOUT_REASON = "session timeout expired"
 _REBALANCE_TIMEOUT_REASON = "failed to revoke partitions within the rebalance timeout"
@@ -51,7 +48,7 @@ class MemberTimers:
 
     def __init__(self, timers: TimerQueue, submit: SubmitOperation, fence: FenceCallback) -> None:
         self._timer_queue = timers
-        self._submit = submit
+        self._submit: SubmitOperation = partial(submit_with_retries, submit, timers)
         self._fence = fence
         self._timers_by_member: dict[tuple[str, str], _MemberTimerSet] = {}
 
@@ -64,7 +61,7 @@ class MemberTimers:
         member_timers = self._get_or_create(group_id, member.member_id)
         if member_timers.rebalance is None:
             member_timers.rebalance = self._timer_queue.create_timer(
-                partial(self._on_rebalance_timeout, group_id, member.member_id)
+                self._submit, partial(self._fence_if_not_revoked, group_id, member.member_id)
             )
         member_timers.member_epoch_at_rebalance = member.epoch
         member_timers.rebalance.start(member.rebalance_timeout_ms)
@@ -127,26 +124,11 @@ class MemberTimers:
         member_timers = self._timers_by_member.get((group_id, member_id))
         timers = () if member_timers is None else (member_timers.session, member_timers.join, member_timers.sync)
         if any(timer is not None and timer.has_fired for timer in timers):
-            retry = partial(self._submit, partial(self._fence_if_expired, group_id, member_id, reason))
-            return self._retry_on_failure(self._fence(group_id, member_id, reason, None), retry)
+            return self._fence(group_id, member_id, reason, None)
         return CoordinatorResult(None)
 
-    def _on_rebalance_timeout(self, group_id: str, member_id: str) -> None:
+    def _fence_if_not_revoked(self, group_id: str, member_id: str) -> CoordinatorResult[None]:
         member_timers = self._timers_by_member.get((group_id, member_id))
         if member_timers is not None and member_timers.rebalance is not None and member_timers.rebalance.has_fired:
-            epoch = member_timers.member_epoch_at_rebalance
-            fence = partial(self._fence, group_id, member_id, _REBALANCE_TIMEOUT_REASON, epoch)
-            retry = partial(self._on_rebalance_timeout, group_id, member_id)
-            self._submit(lambda: self._retry_on_failure(fence(), retry))
-
-    def _retry_on_failure(self, result: CoordinatorResult[None], retry: Callable[[], None]) -> CoordinatorResult[None]:
-        """Call `retry` after a failed write. It must do nothing if the timer has been restarted or cancelled since."""
-        on_written = result.on_written
-
-        def handle_status(code: ErrorCode) -> None:
-            if on_written is not None:
-                on_written(code)
-            if code is not ErrorCode.NONE:
-                self._timer_queue.create_timer(retry).start(FENCE_RETRY_BACKOFF_MS)
-
-        return replace(result, on_written=handle_status)
+            return self._fence(group_id, member_id, _REBALANCE_TIMEOUT_REASON, member_timers.member_epoch_at_rebalance)
+        return CoordinatorResult(None)

@@ -239,8 +239,6 @@ class ShareGroupManager:
         if group is None or member_id not in group.members:
             self.timers.cancel_member(group_id, member_id)
             return CoordinatorResult(None)
-        # Replay cancels this timer, which otherwise repeats a removal that could not be written.
-        self.timers.schedule_session_timeout(group_id, member_id, self._get_config(group_id).heartbeat_interval_ms)
         return CoordinatorResult(None, self._fence_member(group, group.members[member_id], reason))
 
     # -- share-partitions -------------------------------------------------------------------------------------------

@@ -295,8 +295,7 @@ async def test_deleting_a_topic_deletes_its_offsets_and_keeps_the_group() -> Non
     await harness.commit("g", 500)
     await harness.commit("g", 3, topic="u")
     await harness.commit("h", 1)
-    del harness.topics["t"]
-    harness.coordinator.on_topics_deleted(["t"])
+    harness.delete_topic("t")
     await settle()
     harness.add_topic("t", 3)
     for current in (harness, harness.restarted()):

@@ -268,12 +268,26 @@ async def test_topic_deletion_drops_pending_offsets() -> None:
     harness = GroupRig()
     await commit(harness, 5)
     await commit(harness, 6, topic="u")
-    harness.coordinator.on_topics_deleted(["t"])
+    harness.delete_topic("t")
     await settle()
+    harness.add_topic("t", 3)
     await end_transaction(harness, commit=True)
     assert await fetch(harness, stable=True) == (-1, 0)
     committed = await harness.coordinator.fetch_offsets("g", None, require_stable=True)
     assert [topic.topic for topic in committed] == ["u"]
+
+
+async def test_repeated_topic_deletion_keeps_pending_offsets_of_the_recreated_topic() -> None:
+    harness = GroupRig()
+    await commit(harness, 5)
+    harness.log.failure = OSError()
+    harness.delete_topic("t")
+    harness.add_topic("t", 3)
+    harness.log.failure = None
+    await commit(harness, 1)
+    await harness.time.advance(1_000)
+    await end_transaction(harness, commit=True)
+    assert await fetch(harness, stable=True) == (1, 0)
 
 
 async def test_pending_commit_prevents_offset_expiration() -> None:

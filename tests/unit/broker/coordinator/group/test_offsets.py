@@ -95,13 +95,30 @@ async def test_topic_deletion_writes_tombstones_in_bounded_batches() -> None:
     for n in range(100):
         await rig.commit(f"group-{n}", n)
     before = rig.log.batch_count()
-    rig.coordinator.on_topics_deleted(["t"])
+    rig.delete_topic("t")
     assert rig.coordinator.group_stats.offset_deletions < 100, "the rest must wait for a later event loop iteration"
     await settle()
     await settle()
     assert rig.log.batch_count() > before + 2
     assert rig.coordinator._runtime.get_shard(0).offsets.group_ids() == []
     assert [group.state.value for group in rig.coordinator.groups()] == ["Empty"] * 100
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_failed_deletion_of_offsets_is_repeated_and_spares_the_recreated_topic(is_restarted: bool) -> None:
+    rig = GroupRig(partition_count=1)
+    await rig.commit("g", 10)
+    await rig.commit("g", 11, partition=1)
+    rig.log.failure = OSError()
+    rig.delete_topic("t")
+    rig.add_topic("t", 3)
+    rig.log.failure = None
+    await rig.commit("g", 1, partition=1)
+    if is_restarted:
+        rig = rig.restarted()
+    else:
+        await rig.time.advance(1_000)
+    assert await rig.committed("g") == {("t", 1): 1}
 
 
 # -- transactions ----------------------------------------------------------------------------------------------------
@@ -153,7 +170,7 @@ def test_tombstone_removes_pending_commits() -> None:
     key = OffsetKey("g", "t", 0)
     offsets.replay(key, committed(1, 0), 9)
     assert len(list(offsets.tombstones_for_group("g"))) == 1
-    assert len(list(offsets.tombstones_for_topics(frozenset({"t"})))) == 1
+    assert len(list(offsets.tombstones_for_topics({"t": ZERO_UUID}))) == 1
     offsets.replay(key, None, -1)
     offsets.replay_end_transaction(9, is_commit=True)
     assert fetched(offsets, require_stable=True) == (-1, False)
@@ -189,6 +206,6 @@ async def test_topic_deleted_during_load_loses_its_offsets(monkeypatch: pytest.M
     monkeypatch.setattr("odradek.broker.coordinator.runtime.runtime.LOAD_RECORDS_PER_YIELD", 1)
     coordinator = rig.restarted().coordinator
     assert coordinator._runtime.is_loading
-    coordinator.on_topics_deleted(["t"])
+    coordinator.on_topics_deleted({"t": rig.topics["t"].topic_id})
     await settle()
     assert coordinator._runtime.get_shard(0).offsets.group_ids() == []

@@ -12,6 +12,7 @@ import pytest
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.consumer import target_assignment
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.runtime.retries import MAX_BACKOFF_MS
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
@@ -152,7 +153,9 @@ async def test_member_is_removed_after_session_timeout() -> None:
 
 
 @pytest.mark.parametrize("timer", ["session", "rebalance"])
-async def test_removal_of_an_expired_member_is_retried_after_a_failed_write(timer: str) -> None:
+async def test_removal_of_an_expired_member_is_retried_after_a_failed_write(
+    timer: str, caplog: pytest.LogCaptureFixture
+) -> None:
     rig = make_rig()
     member = SimConsumer(rig, "m1", rebalance_timeout_ms=7_000)
     await heartbeat_until_reconciled(member)
@@ -162,9 +165,11 @@ async def test_removal_of_an_expired_member_is_retried_after_a_failed_write(time
         await member.step()
     rig.log.failure = OSError()
     await rig.time.advance(46_000 if timer == "session" else 8_000)
+    await rig.time.advance(30_000)
     assert "m1" in get_group(rig).members
+    assert sum("coordinator append failed" in message for message in caplog.messages) < 10, "the retries must back off"
     rig.log.failure = None
-    await rig.time.advance(1_000)
+    await rig.time.advance(MAX_BACKOFF_MS)
     assert "m1" not in get_group(rig).members
 
 

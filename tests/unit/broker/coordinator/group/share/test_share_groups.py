@@ -257,7 +257,7 @@ async def test_group_is_flushed_after_initialization_and_before_deletion() -> No
 
 async def test_deleted_topic_is_removed_from_the_group() -> None:
     rig = await empty_group()
-    topic_id = rig.topics.pop("t").topic_id
-    rig.coordinator.on_topics_deleted(["t"])
+    topic_id = rig.topics["t"].topic_id
+    rig.delete_topic("t")
     assert topic_id not in rig.log.records()[-1].value
     assert await read_offsets(rig) == {}
