@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from tests.simulation.client import Client
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
+from tests.simulation.workloads.durability import find_durable_end_offset
 from tests.simulation.workloads.fetcher import Fetcher
 from tests.simulation.workloads.producer import Producer, ProducerBatch
 from tests.simulation.workloads.records import read_log
@@ -18,6 +19,7 @@ from tests.support.history.checker import find_anomalies
 from tests.support.history.model import FinalLog, History, Partition, Read, Session, Write, WriteOutcome
 
 LARGE_VALUE_SIZES = (5_000, 70_000, 300_000)
+DURABILITY_CHECK_PROBABILITY = 0.3
 
 
 def identify(record: Record) -> str:
@@ -49,7 +51,10 @@ class Recorder:
             "compression.type": self._rng.choice(("producer", "producer", "producer", *batches.CODECS)),
             **(overrides or {}),
         }
-        await Client(self._simulation, f"{self.topic} admin").create_topic(self.topic, len(self.partitions), configs)
+        client = Client(self._simulation, f"{self.topic} admin")
+        await client.create_topic(self.topic, len(self.partitions), configs)
+        await client.retry(lambda: client.leader(self.partitions[0]))
+        self._topic_id = client.topic_ids[self.topic]
 
     def add_producer(self, producer: Producer, *, is_idempotent: bool = True) -> None:
         name = producer.client.name
@@ -82,7 +87,13 @@ class Recorder:
         self.observe_end_offset(batch.partition, batch.offset + len(batch.records))
 
     def observe_end_offset(self, partition: Partition, offset: int) -> None:
-        self.end_offsets[partition] = max(self.end_offsets[partition], offset)
+        if offset <= self.end_offsets[partition]:
+            return
+        self.end_offsets[partition] = offset
+        if (database := self._simulation.database) is not None and self._rng.random() < DURABILITY_CHECK_PROBABILITY:
+            durable_offset = find_durable_end_offset(database, self._topic_id, partition[1])
+            if durable_offset < offset:
+                raise Violation(f"{partition} has reached offset {offset}, but is only stored up to {durable_offset}")
 
     async def consume(self, name: str, *, is_committed: bool) -> None:
         """Follow all partitions, until the scenario is ending and the records written until then have been read."""
