@@ -190,7 +190,12 @@ class SilentStoreFault(StoreFault):
 
 
 class PeerFault(ServiceFault):
+    """These connections are idle most of the time, so a firewall is more likely to forget them than others."""
+
     name = "peer"
+    probability = 0.7
+    weight = 3.0
+    kinds = (*ServiceFault.kinds, *["forget_connections"] * 3)
     interrupts = (Service.TRANSACTIONS,)
 
     def is_applicable(self) -> bool:
