@@ -13,6 +13,7 @@ from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
+from odradek import _compiled
 from tests.simulation.batch import describe_difference, run_seeds
 from tests.simulation.rare_paths import RARE_PATHS, count_rare_paths
 from tests.simulation.runner import Result
@@ -43,7 +44,8 @@ def format_replay_command(seed: int, options: Options) -> str:
         arguments.append(f"--cluster-size={options.cluster_size}")
     if options.duration_s != DEFAULT_DURATION_S:
         arguments.append(f"--duration={options.duration_s:g}")
-    return f"make simulate SEED={seed}" + (f" ARGS={shlex.quote(' '.join(arguments))}" if arguments else "")
+    command = f"make simulate SEED={seed}" + ("" if _compiled.is_compiled() else " PURE=1")
+    return command + (f" ARGS={shlex.quote(' '.join(arguments))}" if arguments else "")
 
 
 def save_timeline(result: Result) -> Path:
@@ -115,13 +117,14 @@ def main() -> int:
             elif arguments.timeline:
                 save_timeline(result)
     print_summary(results, counts)
-    unreached = [name for name in (*RARE_PATHS, *(f"fault: {each.name}" for each in FAULTS)) if not counts[name]]
-    if unreached and (len(seeds) > 1 or arguments.require_rare_paths):
+    faults = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
+    unreached = [name for name in (*faults, *(RARE_PATHS if arguments.require_rare_paths else ())) if not counts[name]]
+    if unreached:
         print(f"never reached: {', '.join(unreached)}")
     difference_count = check_determinism(results, options, arguments.jobs) if arguments.check_determinism else 0
     failed_seeds = sorted(result.seed for result in results if result.failure)
     print(f"{len(seeds) - len(failed_seeds)} seeds passed, {len(failed_seeds)} failed", *failed_seeds)
-    return 1 if failed_seeds or difference_count or (unreached and arguments.require_rare_paths) else 0
+    return 1 if failed_seeds or difference_count or unreached else 0
 
 
 if __name__ == "__main__":

@@ -133,4 +133,5 @@ def find_plugins(package: str, base: type[P]) -> list[type[P]]:
         module = importlib.import_module(f"tests.simulation.{package}.{info.name}")
         classes = (each for each in vars(module).values() if isinstance(each, type) and issubclass(each, base))
         found += [each for each in classes if each.name and each.__module__ == module.__name__]
+    assert len({each.name for each in found}) == len(found), f"two {package} have the same name"
     return sorted(found, key=lambda each: each.name)

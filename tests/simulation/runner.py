@@ -5,6 +5,7 @@ from __future__ import annotations
 import faulthandler
 import fcntl
 import importlib
+import logging
 import os
 import pickle
 import pkgutil
@@ -114,6 +115,7 @@ class Runner:
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             failure = "".join(traceback.format_exception(error, limit=-4, chain=False))
+            simulation.timeline.record("simulator", f"failed with {type(error).__name__}", logging.ERROR)
         timeline = simulation.timeline
         return Result(
             seed=seed,
