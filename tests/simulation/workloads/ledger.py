@@ -8,6 +8,7 @@ from tests.simulation.client import LEADER_ERRORS, Client, check_error
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
+from tests.simulation.workloads.records import list_offset
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.history.model import Partition
@@ -57,17 +58,7 @@ class Ledger:
 
     async def list_offset(self, client: Client, timestamp: int) -> int:
         """Look up an offset. Retries."""
-        topic, index = self.partition
-        topics = [{"name": topic, "partitions": [{"partition_index": index, "timestamp": timestamp}]}]
-
-        async def attempt() -> int:
-            connection = await client.leader(self.partition)
-            response = await connection.request("list_offsets", 7, replica_id=-1, topics=topics)
-            [row] = response.topics[0].partitions
-            check_error(row.error_code, LEADER_ERRORS, f"ListOffsets of {self} for {timestamp}")
-            return row.offset
-
-        return await client.retry(attempt)
+        return await client.retry(lambda: list_offset(client, self.partition, timestamp))
 
     async def delete_records(self, client: Client, offset: int) -> int:
         """Delete the records before an offset, and return the reported log start offset. Retries."""

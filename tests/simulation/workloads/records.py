@@ -52,6 +52,15 @@ async def fetch(
     return parse_fetched(row, offset, is_committed=is_committed)
 
 
+async def list_offset(client: Client, partition: Partition, timestamp: int) -> int:
+    """Make one attempt to look up an offset."""
+    topics = [{"name": partition[0], "partitions": [{"partition_index": partition[1], "timestamp": timestamp}]}]
+    response = await (await client.leader(partition)).request("list_offsets", 7, replica_id=-1, topics=topics)
+    [row] = response.topics[0].partitions
+    check_error(row.error_code, LEADER_ERRORS, f"ListOffsets of {partition} for {timestamp}")
+    return row.offset
+
+
 def parse_fetched(row: Struct, offset: int, *, is_committed: bool) -> Fetched:
     """Return the records that a consumer at an offset takes from a partition's row of a Fetch response."""
     fetched = batches.parse(row.records or b"")

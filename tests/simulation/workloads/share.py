@@ -16,6 +16,7 @@ from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Cl
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.ledger import Ledger
+from tests.simulation.workloads.share_state import ShareStateLog
 from tests.support import batches
 from tests.support.history import share_checker
 from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, find_violations
@@ -117,6 +118,8 @@ class ShareWorkload(Workload):
             self._topic_id = response.assignment.topic_partitions[0].topic_id
 
         await client.retry(heartbeat)
+        self._state_log = ShareStateLog(GROUP_ID)
+        await client.retry(lambda: self._state_log.locate(client))
 
     async def run(self) -> None:
         clients = [Client(self.simulation, f"share consumer {number}") for number in range(self.rng.randint(2, 4))]
@@ -136,9 +139,12 @@ class ShareWorkload(Workload):
         if self._start_offset != len(self._histories):
             raise Retriable(f"the group is at offset {self._start_offset} of {len(self._histories)}")
 
-    async def _probe_stored_state(self, client: Client) -> None:
+    async def _probe_stored_state(self, client: Client, deliveries: list[Delivery]) -> None:
         try:
-            await self._check_stored_state(client)
+            if offsets := [each.offset for each in deliveries if each.offset in self._completed_offsets]:
+                await self._state_log.check_completed(client, offsets)
+            if self.rng.random() < 0.2:
+                await self._check_stored_state(client)
         except Retriable:
             client.forget_metadata()
 
@@ -173,8 +179,7 @@ class ShareWorkload(Workload):
                     raise Retriable("the consumer has crashed")
                 if deliveries := [each for each in deliveries if self.rng.random() < 0.97]:
                     await self._acknowledge(session, deliveries)
-                    if self.rng.random() < 0.5:
-                        await self._probe_stored_state(client)
+                    await self._probe_stored_state(client, deliveries)
         finally:
             session.connection.close()
             for delivery in session.deliveries:  # the broker may have noticed the disconnection first

@@ -16,6 +16,7 @@ from tests.simulation.workloads.recorder import Recorder
 from tests.simulation.workloads.transactional_producer import FENCING_ERRORS, TransactionalId, TransactionalProducer
 from tests.support.history.model import Transaction, TransactionOutcome
 
+TIMEOUTS_MS = (4_000, 30_000, 30_000)
 TIERED_CONFIGS = {"remote.storage.enable": "true", "local.retention.bytes": 1, "segment.ms": 3_000}
 
 
@@ -95,7 +96,7 @@ class TransactionsWorkload(CoordinatorWorkload):
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as self._tasks:
-            for is_slow in [False] * self.rng.randint(1, 2) + [True] * self.rng.choice((0, 2, 3, 4)):
+            for is_slow in [False] * self.rng.randint(1, 2) + [True] * self.rng.choice((0, 3, 3, 4)):
                 self._tasks.create_task(self._run_application(is_slow=is_slow))
             self._tasks.create_task(self._produce_without_transactions())
             self._tasks.create_task(self._recorder.consume("committed reader", is_committed=True))
@@ -105,7 +106,7 @@ class TransactionsWorkload(CoordinatorWorkload):
     async def _run_application(self, *, is_slow: bool) -> None:
         """Run one instance after another. Only the timeout can end the transaction of an id that is given up.
 
-        The transactions of a slow application span faults, segments and other transactions, and often time out.
+        Half of the transactions of a slow application span faults, segments and other transactions, or time out.
         """
         owner, version = None, 1
         while not self.scenario.is_ending:
@@ -121,7 +122,7 @@ class TransactionsWorkload(CoordinatorWorkload):
 
     async def _start_instance(self, owner: TransactionalId, version: int) -> TransactionalProducer:
         client = Client(self.simulation, f"{owner.name}/{next(self._numbers)}")
-        producer = TransactionalProducer(client, owner, version=version, timeout_ms=self.rng.choice((4_000, 30_000)))
+        producer = TransactionalProducer(client, owner, version=version, timeout_ms=self.rng.choice(TIMEOUTS_MS))
         self._recorder.add_producer(producer)
         await producer.init()
         return producer
@@ -129,7 +130,7 @@ class TransactionsWorkload(CoordinatorWorkload):
     async def _run_instance(self, producer: TransactionalProducer, *, is_slow: bool) -> None:
         """Return when the instance has failed or crashed, or is considered dead although it continues as a zombie."""
         while not self.scenario.is_ending:
-            transaction = self._tasks.create_task(self._transact(producer, is_slow=is_slow))
+            transaction = self._tasks.create_task(self._transact(producer, is_slow=is_slow and self.rng.random() < 0.5))
             if self.rng.random() < 0.15:
                 await asyncio.wait([transaction], timeout=0.001 * 2000 ** self.rng.random())
                 transaction.add_done_callback(lambda _: producer.client.close())
