@@ -30,7 +30,7 @@ class Plugin:
     """
 
     name: ClassVar[str] = ""
-    probability: ClassVar[float] = 0.4
+    probability: float = 0.4
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
@@ -89,7 +89,7 @@ class Fault(Plugin):
         is_latent: Whether an idle broker does not notice the fault, so that this time may begin with any later probe.
     """
 
-    weight: ClassVar[float] = 1.0
+    weight: float = 1.0
     interrupts: Collection[Service] = tuple(Service)
     extra_recovery_s: float = 0.0
     is_latent: ClassVar[bool] = False

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from tests.simulation.faults.processes import NodeFault
 from tests.simulation.node import Node
 from tests.simulation.plugins import Fault
+
+if TYPE_CHECKING:
+    from tests.simulation.scenario import Scenario
 
 MAX_CLOCK_OFFSET_MS = 30_000
 CRASH_POINT_TIMEOUT_S = 20.0
@@ -107,11 +111,15 @@ class PowerFailureAfterResponse(NodeFault, _LosesUnsyncedWrites):
     """
 
     name = "power-failure-after-response"
-    weight = 3.0
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(scenario)
+        if not scenario.topology.cluster_size:
+            self.probability, self.weight = 0.7, 5.0
 
     async def apply(self, node: Node) -> None:
         repair_requested = self.scenario.repair_requested
-        for _ in range(0 if self.simulation.is_cluster else self.rng.randrange(8)):
+        for _ in range(0 if self.simulation.is_cluster else self.rng.randrange(10)):
             await self._interrupt(node)
             node.start()
             await asyncio.wait([repair_requested], timeout=self.rng.uniform(0.5, 3))

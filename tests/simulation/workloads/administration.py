@@ -24,7 +24,7 @@ from tests.support.wire import Struct
 T = TypeVar("T")
 Operation = Callable[[Client], Awaitable[None]]
 
-CONFIGS = ("delete.retention.ms", "max.message.bytes")
+CONFIGS = ("delete.retention.ms", "max.message.bytes", "segment.ms")
 MAX_PARTITIONS = 3
 MAX_CONCURRENT_OPERATIONS = 5
 CONVERGENCE_TIMEOUT_S = 60
@@ -75,15 +75,17 @@ class Administrator:
 
     async def run(self) -> None:
         await self._create()
-        operations = [self._delete, self._grow, *(partial(self._reconfigure, key) for key in CONFIGS)]
-        operations += [self._change_acl] if self._workload.has_authorizer else []
+        changes = [self._grow, *(partial(self._reconfigure, key) for key in CONFIGS)]
+        changes += [self._change_acl] if self._workload.has_authorizer else []
         process = self._nodes[0].process
         while not self._workload.scenario.is_ending:
             index = self._rng.randrange(self._partition_count)  # all operations of a round use the same partition
-            methods = [self._delete_records, self._check_partition, *[self._produce] * 6]
+            methods = [self._delete_records, self._check_partition, *[self._produce] * 5]
             methods += [self._reassign] if self._is_cluster else [self._move] * 3
-            candidates = operations + [partial(method, index) for method in methods]
-            await self._run_concurrently(self._rng.sample(candidates, self._rng.randint(1, len(self._clients))))
+            on_partition = [partial(method, index) for method in methods]
+            candidates = self._rng.choice((changes, on_partition, changes + on_partition))
+            operations = self._rng.sample(candidates, self._rng.randint(2, MAX_CONCURRENT_OPERATIONS - 1))
+            await self._run_concurrently(operations + [self._delete] * (self._rng.random() < 0.1))
             await self._workload.think(1.2)
             if not self._is_cluster and not (process is self._nodes[0].process and process.is_alive):
                 await self.client.retry(self.check_metadata)  # before the next change overwrites a lost one
@@ -95,7 +97,7 @@ class Administrator:
             with suppress(_Abandoned):
                 await operation(client)
 
-        spread_s = self._rng.choice((0.001, 0.005, 0.03))
+        spread_s = self._rng.choice((0.001, 0.004, 0.02))
         if self._delete in operations:
             await self.check_records()
         await asyncio.gather(*map(run, operations, self._clients))
