@@ -87,3 +87,32 @@ def test_records_survive_a_jump_of_the_wall_clock_by_a_day(simulate: Callable[..
         assert await read_values(client) == [(0, "0"), (1, "1"), (2, "2")]
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_successive_moves_never_leave_two_future_logs_on_disk(simulate: Callable[..., Result], is_killed: bool) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_single_node({}, dir_count=2)
+        await simulation.start_nodes()
+        [node], client = simulation.nodes, Client(simulation, "client")
+        await client.create_topic("t", 1)
+        await append(client, "value")
+        future_log_counts, first_process = set(), node.process
+
+        def on_change(operation: str, path: str) -> None:
+            if is_killed and operation == "rename" and path.endswith("-future"):
+                simulation.kernel.call_later(0, first_process.kill)
+            names = [name for disk in node.disks for name in disk.files.find(disk.path).durable]
+            future_log_counts.add(sum(name.endswith("-future") for name in names))
+
+        for disk in node.disks:
+            disk.on_change.append(on_change)
+        for disk in node.disks * 3:
+            dirs = [{"path": disk.path, "topics": [{"name": "t", "partitions": [0]}]}]
+            await (await client.connect(node.id)).request("alter_replica_log_dirs", 2, dirs=dirs)
+            while not disk.files.find(f"{disk.path}/t-0"):
+                await simulation.start_nodes(timeout_s=1)
+                await asyncio.sleep(0.01)
+        assert max(future_log_counts) == 1
+
+    simulate(scenario)

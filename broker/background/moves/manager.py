@@ -36,6 +36,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.batching import BatchingJob
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import AlterLogDirsConfig, LogConfig
 from odradek.storage.dirs.log_dir import LogDir
@@ -139,13 +140,14 @@ class AlterLogDirsManager:
         self._checkpoints = checkpoints
         self._creator = FutureLogCreator(logs, executors)
         self._step_runner = CopyStepRunner(executors)
+        self._dir_syncer = LogDirSyncer(executors)
         self._swapper = FutureLogSwapper(
             logs=logs,
             partitions=partitions,
             cleaner=cleaner,
             durability=durability,
             checkpoints=checkpoints,
-            dir_syncer=LogDirSyncer(executors),
+            dir_syncer=self._dir_syncer,
             step_runner=self._step_runner,
             assign_directories=assign_directories,
             monotonic_ns=monotonic_ns,
@@ -221,7 +223,7 @@ class AlterLogDirsManager:
             PartitionOffline: The partition's log directory is offline.
             UnknownPartition: The partition does not exist.
             ReplicaNotAvailable: The partition has no replica on this broker.
-            StorageFailure: The future log could not be created.
+            StorageFailure: The future log could not be created, or the disk of the current log is stalled.
         """
         async with self._partition_locks.setdefault(tp, asyncio.Lock()):
             log_dir = self._resolve_destination(tp, path)
@@ -290,11 +292,21 @@ class AlterLogDirsManager:
         if log_dir.may_have_checkpoint_entry(partition.tp):  # the future log must not inherit a stale recovery point
             await self._checkpoints.checkpoint_dir(log_dir)
         try:
+            if (source := self._logs.dir_for_partition(partition.tp)) is not None:
+                await unless_stalled(partial(self._sync_source, source), source.disk)
             return await self._creator.create(partition.tp, log_dir, partition.log.config)
         except LogClosed as error:
             raise self._unavailable_error(partition, log_dir) from error
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
+            raise
+
+    async def _sync_source(self, source: LogDir) -> None:
+        """Make the rename that ended the previous move durable, or a power failure could leave two future logs."""
+        try:
+            await self._dir_syncer.sync(source)
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting
             raise
 
     async def _start_move(self, partition: Partition, future_log: FutureLog) -> None:

@@ -106,11 +106,11 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
 async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], config=LogConfig(flush_messages=1))
     await settle(50)
+    await harness.moves.alter(partition.tp, str(paths[1]))
     harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     harness.append(partition)
     acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
     await harness.moves.start()
-    await harness.moves.alter(partition.tp, str(paths[1]))
     await settle(500)
     assert harness.assigned == [] and not acknowledged.done()
     harness.executors.is_blocked = lambda pool: False
@@ -124,11 +124,11 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
 
 async def test_in_flight_flush_delays_renames(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
+    await harness.moves.alter(partition.tp, str(paths[1]))
     harness.executors.is_blocked = lambda pool: pool == str(paths[0])
     flush = asyncio.ensure_future(harness.disk.flusher.flush(partition))
     await settle(50)
     await harness.moves.start()
-    await harness.moves.alter(partition.tp, str(paths[1]))
     await settle(500)
     assert harness.assigned and normalized_dir_names(paths[0]) == ["t-0"]
     harness.executors.is_blocked = lambda pool: False
