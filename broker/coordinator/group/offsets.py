@@ -11,6 +11,7 @@ Mirrors Kafka's OffsetMetadataManager.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from sys import getsizeof
 from typing import Final, NamedTuple
@@ -22,6 +23,8 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
+
+logger = logging.getLogger(__name__)
 
 OFFSET_BYTES: Final = 250
 TOPIC_BYTES: Final = 450
@@ -199,15 +202,24 @@ class OffsetMetadataManager:
         return any(each is not None and _filter_by_topic_id(each, topic_id) is None for each in offsets)
 
     def tombstones_for_missing_topics(self, image: MetadataImage) -> Iterator[CoordinatorRecord]:
-        """Yield tombstones for the committed offsets of topics that are not in the image, or have been recreated."""
+        """Yield tombstones for the committed offsets of topics that are not in the image, or have been recreated.
+
+        Logs each such topic, because it may instead be missing from a metadata log that was rolled back.
+        """
+        logged_topics: set[str] = set()
         for group_id, group_offsets in self._offsets_by_group.copy().items():
             for name, partitions in group_offsets.copy().items():
                 topic = image.topics_by_name.get(name)
                 for partition, committed in partitions.copy().items():
+                    if topic is not None and _filter_by_topic_id(committed, topic.topic_id) is not None:
+                        continue
                     key = OffsetKey(group_id, name, partition)
-                    # A tombstone would also delete a pending commit, which may belong to the recreated topic.
-                    if topic is None or not (_filter_by_topic_id(committed, topic.topic_id) or self.is_pending(key)):
-                        yield offset_tombstone(key)
+                    if topic is not None and self.is_pending(key):
+                        continue  # a tombstone would also delete that commit, which may belong to the recreated topic
+                    if name not in logged_topics:
+                        logged_topics.add(name)
+                        logger.info("deleting committed offsets of a missing or recreated topic topic=%s", name)
+                    yield offset_tombstone(key)
 
     def _offset_keys(self, group_id: str) -> list[OffsetKey]:
         keys = {

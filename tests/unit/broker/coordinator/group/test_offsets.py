@@ -121,6 +121,16 @@ async def test_failed_deletion_of_offsets_is_repeated_and_spares_the_recreated_t
     assert await rig.committed("g") == {("t", 1): 1}
 
 
+async def test_load_logs_each_missing_topic_whose_offsets_it_deletes(caplog: pytest.LogCaptureFixture) -> None:
+    rig = GroupRig(partition_count=1)
+    for group_id, topic in (("g", "t"), ("h", "t"), ("g", "u")):
+        await rig.commit(group_id, 1, topic=topic)
+    del rig.topics["t"]
+    with caplog.at_level("INFO"):
+        assert await rig.restarted().committed("g") == {("u", 0): 1}
+    assert [message.split()[-1] for message in caplog.messages if "topic=" in message] == ["topic=t"]
+
+
 # -- transactions ----------------------------------------------------------------------------------------------------
 
 
