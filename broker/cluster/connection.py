@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, TypeVar
@@ -38,7 +39,7 @@ DEFAULT_TIMEOUT_S: Final = 15.0
 MIN_BACKOFF_S: Final = 0.02
 MAX_BACKOFF_S: Final = 0.5
 MIN_CHECK_INTERVAL_S: Final = 1.0
-WRAPAROUND_LOG_INTERVAL_S: Final = 60.0
+WARNING_INTERVAL_S: Final = 60.0
 
 _ERRORS: Final = {"OD001": WriterFenced, "OD002": DatabaseRegressed, "OD003": PreconditionFailed}
 _REJECTED_LOGIN_CLASSES: Final = ("28", "3D", "42")  # SQLSTATE classes: authorization, unknown database, access rule
@@ -56,6 +57,8 @@ _IS_WORKING: Final = """
     SELECT EXISTS (SELECT FROM pg_stat_activity
         WHERE datname = current_database() AND application_name = $1 AND wait_event_type IS DISTINCT FROM 'Client')
 """
+_ENDED_BY_CHECK: Final = 0.0
+"""The deadline of a call whose connection has been found to be silent."""
 _FAILURES: Final = (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError)  # OSError includes timeouts
 
 
@@ -69,6 +72,16 @@ async def transaction(session: asyncpg.Connection) -> AsyncIterator[None]:
         session.terminate()
         raise
     await session.execute("COMMIT")
+
+
+def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | None:
+    """Return the message for a failure to connect that wrong settings would explain, or None for an outage."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"PostgreSQL's certificate is not trusted: {error}"
+    if isinstance(error, ValueError):  # its message may quote the password
+        return f"odradek.cluster.postgres.url is invalid ({type(error).__name__})"
+    is_rejected = error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES)
+    return f"PostgreSQL rejected the connection: {error}" if is_rejected else None
 
 
 class DatabaseConnection:
@@ -97,7 +110,8 @@ class DatabaseConnection:
         self._connection: asyncpg.Connection | None = None
         self._lock = asyncio.Lock()
         self._warning: str | None = None
-        self._wraparound_log = LogRateLimiter(WRAPAROUND_LOG_INTERVAL_S)
+        self._wraparound_log = LogRateLimiter(WARNING_INTERVAL_S)
+        self._check_log = LogRateLimiter(WARNING_INTERVAL_S)
         self.generation = 0
         self.last_error: str | None = None
         self.last_sqlstate: str | None = None
@@ -145,7 +159,9 @@ class DatabaseConnection:
                 raise self._on_unavailable(str(error), error.sqlstate) from None
             except _FAILURES as error:
                 if isinstance(error, TimeoutError) and self._connection is not None:
-                    self._connector.report_silence(self._host_index)
+                    if scope.when() != _ENDED_BY_CHECK:  # a check has already found a primary that responds
+                        self._connector.try_last(self._host_index)
+                    self._connector.report_silence()
                 raise self._on_unavailable(str(error) or "no response") from None
             except asyncio.CancelledError:
                 self.close()
@@ -208,28 +224,32 @@ class DatabaseConnection:
             was_idle = is_idle
             await asyncio.sleep(interval_s)
         if not scope.expired():
-            scope.reschedule(0)
+            scope.reschedule(_ENDED_BY_CHECK)
 
     async def _is_server_idle(self) -> bool:
         try:
             connection, _ = await self._connector.connect(f"{self._name} check")
             try:
-                return not await connection.fetchval(_IS_WORKING, self._name, timeout=CONNECT_TIMEOUT_S)
+                async with timeout(CONNECT_TIMEOUT_S):
+                    await connection.execute("SET ROLE NONE")  # another default role cannot see the wait events
+                    return not await connection.fetchval(_IS_WORKING, self._name)
             finally:
                 connection.terminate()
-        except (*_FAILURES, asyncpg.PostgresError, ValueError):
+        except (*_FAILURES, asyncpg.PostgresError, ValueError) as error:
+            is_rejected = isinstance(error, (asyncpg.InsufficientPrivilegeError, asyncpg.TooManyConnectionsError))
+            if is_rejected and self._check_log.allow(loop_time_s()):
+                logger.warning("cannot check a slow PostgreSQL call connection=%r reason=%s", self._name, error)
             return False  # unknown, so the call keeps its deadline
 
     async def _connect(self) -> asyncpg.Connection:
         self.close()
         try:
             self._connection, self._host_index = await self._connector.connect(self._name)
-        except ValueError as error:  # its message may quote the password
-            raise ClusterError(f"odradek.cluster.postgres.url is invalid ({type(error).__name__})") from None
-        except asyncpg.PostgresError as error:
-            if not self.generation and error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES):
-                raise ClusterError(f"PostgreSQL rejected the connection: {error}") from None
-            raise self._on_unavailable(str(error)) from None
+        except (ValueError, asyncpg.PostgresError) as error:
+            problem = _describe_setting_error(error)
+            if problem is not None and not self._connector.has_connected:
+                raise ClusterError(problem) from None
+            raise self._on_unavailable(problem or str(error)) from None
         self.generation += 1
         return self._connection
 

@@ -27,12 +27,14 @@ class Connector:
         url: A PostgreSQL connection URL, which may list several hosts. The PG* environment variables also apply.
 
     Attributes:
+        has_connected: Whether any connection has been established, which proves that the settings are usable.
         silence_listeners: Called when a connection has turned out to be silent.
     """
 
     def __init__(self, url: str) -> None:
         self._url = url
         self._first_index = 0
+        self.has_connected = False
         self.silence_listeners: list[Callable[[], None]] = []
 
     async def connect(self, name: str) -> tuple[asyncpg.Connection, int]:
@@ -55,7 +57,7 @@ class Connector:
                     )
                     for index in [index for index, attempt in attempts.items() if attempt.done()]:
                         if not isinstance(result := attempts.pop(index).result(), Exception):
-                            self._first_index = index
+                            self._first_index, self.has_connected = index, True
                             return result, index
                         errors[index] = result
         except TimeoutError as error:
@@ -67,9 +69,12 @@ class Connector:
         # That a host is a standby explains least.
         raise max(errors.values(), key=lambda e: (isinstance(e, asyncpg.PostgresError), isinstance(e, OSError)))
 
-    def report_silence(self, host_index: int) -> None:
-        """Try another host first, because a replaced primary may still accept connections, and notify the listeners."""
+    def try_last(self, host_index: int) -> None:
+        """Try the other hosts first, because a replaced primary may accept connections but complete no commit."""
         self._first_index = host_index + 1
+
+    def report_silence(self) -> None:
+        """Notify the listeners."""
         for listener in self.silence_listeners:
             listener()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import tempfile
 from contextlib import closing
 from typing import Any
@@ -11,10 +12,11 @@ import asyncpg
 import pytest
 
 from odradek.broker.cluster import connection as connection_module
+from odradek.broker.cluster import connector as connector_module
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.database import ClusterDatabase
-from odradek.broker.cluster.errors import DatabaseUnavailable
+from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
@@ -59,6 +61,61 @@ async def test_a_slow_call_is_not_abandoned(postgres: Postgres, monkeypatch: pyt
     monkeypatch.setattr(connection_module, "MIN_CHECK_INTERVAL_S", 0.2)
     with closing(DatabaseConnection(Connector(postgres.url()), "slow")) as connection:
         await connection.fetch_once("SELECT pg_sleep(1.5)")
+
+
+async def abandon_call(connection: DatabaseConnection, timeout_s: float) -> None:
+    """Make a call during which the server only waits for the client, as it does on a silent connection."""
+    with pytest.raises(DatabaseUnavailable, match="no response"):
+        await asyncio.wait_for(connection.run(lambda _: asyncio.Event().wait(), timeout_s=timeout_s), 20)
+
+
+@pytest.mark.parametrize("is_host_responsive", [True, False])
+async def test_another_host_is_preferred_only_after_a_call_has_reached_its_deadline(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, is_host_responsive: bool
+) -> None:
+    monkeypatch.setattr(connection_module, "MIN_CHECK_INTERVAL_S", 0.05 if is_host_responsive else 60)
+    monkeypatch.setattr(connector_module, "NEXT_HOST_DELAY_S", 60)
+    with TcpProxy(postgres.port) as proxy:
+        connector = Connector(f"postgresql://{USER}@127.0.0.1:{postgres.port},127.0.0.1:{proxy.port}/postgres")
+        connection = DatabaseConnection(connector, "preferred")
+        await connection.fetch_once("SELECT")
+        await abandon_call(connection, 60 if is_host_responsive else 0.1)
+        session, host_index = await connector.connect("preferred")
+        session.terminate()
+    assert host_index == (0 if is_host_responsive else 1)
+
+
+async def test_silence_is_detected_if_the_user_has_another_default_role(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, unique: str
+) -> None:
+    monkeypatch.setattr(connection_module, "MIN_CHECK_INTERVAL_S", 0.05)
+    postgres.query(f"CREATE ROLE {unique}_owner; CREATE USER {unique} IN ROLE {unique}_owner")
+    postgres.query(f"ALTER USER {unique} SET role = {unique}_owner")
+    await abandon_call(DatabaseConnection(Connector(postgres.url().replace(USER, unique)), "default role"), 60)
+
+
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [
+        (ssl.SSLCertVerificationError("self-signed certificate"), "certificate is not trusted"),
+        (asyncpg.InvalidPasswordError("password authentication failed"), "rejected the connection"),
+        (asyncpg.ClientConfigurationError("root certificate file does not exist"), "url is invalid"),
+    ],
+)
+async def test_unusable_settings_are_fatal_only_before_the_first_connection(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, error: Exception, message: str
+) -> None:
+    async def fail(*_: object, **__: object) -> None:
+        raise error
+
+    used = Connector(postgres.url())
+    with closing(DatabaseConnection(used, "first")) as connection:
+        await connection.fetch_once("SELECT")
+    monkeypatch.setattr(asyncpg, "connect", fail)
+    for connector, expected in ((Connector(postgres.url()), ClusterError), (used, DatabaseUnavailable)):
+        with pytest.raises(ClusterError, match=message) as raised:
+            await DatabaseConnection(connector, "second").fetch_once("SELECT")
+        assert raised.type is expected
 
 
 @pytest.fixture
