@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 from tests.simulation.faults.processes import NodeFault
 from tests.simulation.node import Node
+from tests.simulation.plugins import Fault
 
 
 class TornIndexes(NodeFault):
@@ -20,28 +22,37 @@ class TornIndexes(NodeFault):
     async def apply(self, node: Node) -> None:
         self.rng.choice((node.terminate, node.process.kill))()
         await self.simulation.wait_until(lambda: not node.is_running, 120, f"{node.name} exits after SIGTERM")
-        # Startup replaces the latest snapshot and all torn ones just before it. Others are found only when needed.
-        probability, spares_active = self.rng.choice((0.2, 0.8)), self.rng.random() < 0.6
-        for disk in node.disks:
-            for path in _list_rebuildable_files(disk.path):
-                if spares_active and all(offset <= path.stem for offset in _list_base_offsets(path.parent)):
-                    continue
-                if (size := path.stat().st_size - 3) > 0 and self.rng.random() < probability:
-                    self.record(str(path))
-                    os.truncate(path, size)
-                    disk.record(disk.files.find(str(path)), "truncate", size)
+        _tear_files(self, node, self.rng.choice((0.2, 0.8)), (".index", ".timeindex", ".txnindex", ".snapshot"))
 
 
-def _list_rebuildable_files(log_dir: str) -> list[Path]:
-    return sorted(filter(_can_be_rebuilt, Path(log_dir).glob("*/[0-9]*")))
+class TornSnapshots(Fault):
+    """Damages the producer snapshots of a running broker, which needs them to upload and delete tiered segments."""
+
+    name = "torn-snapshots"
+    interrupts = ()
+
+    def is_applicable(self) -> bool:
+        return self.scenario.topology.cluster_size == 0
+
+    async def inject(self) -> bool:
+        [node] = self.simulation.nodes
+        return node.is_started and _tear_files(self, node, 1, (".snapshot",)) > 0
 
 
-def _list_base_offsets(directory: Path) -> list[str]:
-    return [segment.stem for segment in directory.glob("*.log")]
+def _tear_files(fault: Fault, node: Node, probability: float, suffixes: Collection[str]) -> int:
+    """Shorten some of the files with these suffixes, and return their number."""
+    count = 0
+    for disk in node.disks:
+        for path in sorted(Path(disk.path).glob("*/[0-9]*")):
+            size = path.stat().st_size - 3
+            if path.suffix in suffixes and size > 0 and _can_be_rebuilt(path) and fault.rng.random() < probability:
+                fault.record(str(path))
+                os.truncate(path, size)
+                disk.record(disk.files.find(str(path)), "truncate", size)
+                count += 1
+    return count
 
 
 def _can_be_rebuilt(path: Path) -> bool:
     """The snapshot at the beginning of the local log is the only copy of the state of earlier producers."""
-    if path.suffix == ".snapshot":
-        return any(offset < path.stem for offset in _list_base_offsets(path.parent))
-    return path.suffix in (".index", ".timeindex", ".txnindex")
+    return path.suffix != ".snapshot" or any(segment.stem < path.stem for segment in path.parent.glob("*.log"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.simulation.faults.processes import NodeFault
@@ -28,7 +29,7 @@ async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker:
     Args:
         node: A machine whose broker is running.
         crash: Ends the broker's process.
-        marker: Counting starts at the first operation whose name or path contains it.
+        marker: Counting starts at the first operation whose path, followed by a space and its name, contains it.
         count: The number of operations that still complete.
 
     Returns:
@@ -39,7 +40,7 @@ async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker:
 
     def on_change(operation: str, path: str) -> None:
         nonlocal marker, count, prevented
-        if marker in operation or marker in path:
+        if marker in f"{path} {operation}":
             marker, count = "", count - 1
             if count == -1:
                 prevented = f"{operation} {path}"
@@ -147,6 +148,38 @@ class PowerFailureAfterResponse(NodeFault, _LosesUnsyncedWrites):
         node.power_on()
 
 
+class TornAppend(NodeFault, _LosesUnsyncedWrites):
+    """A single node loses power between an append and its fsync, a few times in a row."""
+
+    name = "torn-append"
+
+    def is_applicable(self) -> bool:
+        return self.scenario.topology.cluster_size == 0
+
+    async def apply(self, node: Node) -> None:
+        for _ in range(self.rng.randint(1, 3)):
+            if operation := await crash_at_file_operation(node, lambda: self._crash(node), ".log sync", 0):
+                self.record(f"{node.name} before {operation}")
+            node.power_on()
+            if not operation or self.scenario.repair_requested.done():
+                return
+            node.start()
+            await self.simulation.wait_until(lambda: node.is_started or not node.is_running, 600, f"{node.name} starts")
+            if not node.is_running:
+                return
+
+    def _crash(self, node: Node) -> None:
+        """Keep only a prefix of the last unsynced write of each segment, which other power failures rarely do."""
+        for disk in node.disks:
+            for path in sorted(Path(disk.path).glob("*/*.log")):
+                inode = disk.files.find(str(path))
+                if inode.pending and inode.pending[-1][0] == "write" and self.rng.random() < 0.8:
+                    kind, position, data = inode.pending.pop()
+                    inode.pending.append((kind, position, data[: self.rng.randint(0, len(data))]))
+                    inode.sync()
+        node.power_off()
+
+
 class SitePowerFailure(_LosesUnsyncedWrites):
     """All brokers that no other fault controls lose power at the same moment."""
 
@@ -168,6 +201,7 @@ class SitePowerFailure(_LosesUnsyncedWrites):
         self.record(f"{node.name} repaired")
         node.power_on()
         node.is_held = False
+        self.scenario.liveness.allow_recovery(self)  # the other machines may stay down
 
 
 class Suspension(NodeFault):
