@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, LEADER_ERRORS, Client, Connection, Retriable, check_error
+from tests.simulation.workloads.records import fetch
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.history.model import Partition
@@ -34,6 +37,7 @@ class ProducerBatch:
     records: Sequence[Record]
     data: bytes
     offset: int | None = None
+    first_sent_ms: float = math.inf
 
 
 class Producer:
@@ -41,6 +45,7 @@ class Producer:
 
     It treats OUT_OF_ORDER_SEQUENCE_NUMBER for its oldest batch as a violation, because the broker has lost either
     records or its state. Pass that error in `expected` if the workload can cause this, for example by deleting a topic.
+    See `_find_forgotten` for the one exception.
 
     Args:
         expected: The errors of a partition that raise Rejected.
@@ -139,7 +144,7 @@ class Producer:
                 try:
                     if isinstance(rows, BaseException):
                         raise rows
-                    self._complete(batch, rows[batch.partition])
+                    await self._complete(batch, rows[batch.partition])
                 except Retriable as failure:
                     failures.append(failure)
         if failures:
@@ -149,6 +154,7 @@ class Producer:
         """Send one Produce request, and return the unchecked rows of the response."""
         topics = defaultdict(list)
         for batch in request:
+            batch.first_sent_ms = min(batch.first_sent_ms, self.client.simulation.now_ms())
             topics[batch.partition[0]].append({"index": batch.partition[1], "records": batch.data})
         response = await connection.request(
             "produce",
@@ -160,14 +166,37 @@ class Producer:
         )
         return {(topic.name, row.index): row for topic in response.responses for row in topic.partition_responses}
 
-    def _complete(self, batch: ProducerBatch, row: Struct) -> None:
+    async def _complete(self, batch: ProducerBatch, row: Struct) -> None:
         queue = self._queues[batch.partition]
         what = f"Produce of {self.client.name} to {batch.partition} ({row.error_message})"
         if row.error_code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER and batch is not queue[0]:
             raise Retriable(f"{what}: an earlier batch has failed")
-        if check_error(row.error_code, self.retriable_errors, what, expected=self._expected):
-            raise Rejected(row.error_code)
-        batch.offset = row.base_offset
+        if row.error_code == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER:
+            batch.offset = await self._find_forgotten(batch)
+        if batch.offset is None:
+            if check_error(row.error_code, self.retriable_errors, what, expected=self._expected):
+                raise Rejected(row.error_code)
+            batch.offset = row.base_offset
         self.on_acknowledged(batch)
         while queue and queue[0].offset is not None:
             del queue[0]
+
+    async def _find_forgotten(self, batch: ProducerBatch) -> int | None:
+        """Return the offset of a batch that the log contains, but that a restarted single node need not recognize.
+
+        Kafka's producer snapshot has only the last batch of each producer, so this requires that a later batch was in
+        flight before the restart. A stock client would bump its epoch and write a duplicate, or abort its transaction.
+        """
+        simulation, later = self.client.simulation, self._queues[batch.partition][1:]
+        if simulation.is_cluster or all(each.first_sent_ms > simulation.nodes[0].started_ms for each in later):
+            return None
+        identify, offset = attrgetter("producer_id", "producer_epoch", "base_sequence"), 0
+        wanted = identify(batches.parse(batch.data)[0])
+        while True:
+            fetched = await fetch(self.client, batch.partition, offset, is_committed=False, max_wait_ms=500)
+            for stored in batches.parse(fetched.row.records or b""):
+                if identify(stored) == wanted:
+                    simulation.timeline.counts["producer: batch in flight forgotten in a restart"] += 1
+                    return stored.base_offset
+            if (offset := fetched.next_offset) >= fetched.row.high_watermark:
+                return None
