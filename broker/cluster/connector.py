@@ -25,16 +25,17 @@ class Connector:
 
     Args:
         url: A PostgreSQL connection URL, which may list several hosts. The PG* environment variables also apply.
+        has_connected: Whether an earlier connector of this process has connected to the URL.
 
     Attributes:
         has_connected: Whether any connection has been established, which proves that the settings are usable.
         silence_listeners: Called when a connection has turned out to be silent.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, has_connected: bool = False) -> None:
         self._url = url
         self._first_index = 0
-        self.has_connected = False
+        self.has_connected = has_connected
         self.silence_listeners: list[Callable[[], None]] = []
 
     async def connect(self, name: str) -> tuple[asyncpg.Connection, int]:

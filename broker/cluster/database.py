@@ -84,16 +84,17 @@ class ClusterDatabase:
     Args:
         url: The value of odradek.cluster.postgres.url.
         writer: The registration under which changes are made.
+        has_connected: Whether this process has already used the URL, so that a rejected connection counts as an outage.
 
     Attributes:
         notification_listeners: Called when the metadata, the membership or a partition's owner may have changed.
             Notifications can be lost, so they only speed up polling.
     """
 
-    def __init__(self, url: str, writer: Writer) -> None:
+    def __init__(self, url: str, writer: Writer, *, has_connected: bool = False) -> None:
         self.writer = writer
         self.notification_listeners: list[Callable[[], None]] = []
-        name, connector = f"odradek-{writer.node_id}", Connector(url)
+        name, connector = f"odradek-{writer.node_id}", Connector(url, has_connected=has_connected)
         self.heartbeat_connection = DatabaseConnection(connector, f"{name} heartbeat", self._notify)
         self.wal_connection = DatabaseConnection(connector, f"{name} wal")
         self.metadata_connection = DatabaseConnection(connector, f"{name} metadata")

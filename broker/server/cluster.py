@@ -113,7 +113,7 @@ class ClusterMode:
         self.context = context = ClusterContext(
             config=build_cluster_config(runtime.static_resolver),
             writer=writer,
-            database=ClusterDatabase(get("odradek.cluster.postgres.url"), writer),
+            database=ClusterDatabase(get("odradek.cluster.postgres.url"), writer, has_connected=is_rejoining),
             store=ObjectStore(
                 get("odradek.object.store.url"),
                 self.remote_stats,

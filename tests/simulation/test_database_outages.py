@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 
@@ -88,5 +90,19 @@ def test_a_deposed_leader_does_not_judge_sequences_by_its_stale_state(simulate: 
         for node_id, error_code in ((3 - deposed.id, ErrorCode.NONE), (deposed.id, ErrorCode.NOT_LEADER_OR_FOLLOWER)):
             rows = await producer.request(await client.connect(node_id), [await producer.enqueue(partition, records)])
             assert rows[partition].error_code == error_code
+
+    simulate(scenario)
+
+
+def test_a_rejoining_broker_waits_for_a_trusted_certificate(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_cluster({}, size=1)
+        await simulation.start_nodes()
+        [node] = simulation.nodes
+        with mock.patch("asyncpg.connect", side_effect=ssl.SSLCertVerificationError("certificate has expired")):
+            node.loop.call_soon_threadsafe(node.broker.request_restart, "test")
+            await asyncio.sleep(10)
+        assert node.is_running and not node.is_started
+        await simulation.wait_until(lambda: node.is_started, 15, "the broker rejoins")
 
     simulate(scenario)
