@@ -59,7 +59,8 @@ class ClusterMonitor:
 
     def find_problems(self) -> Iterator[RemoteProblem]:
         """Yield the faults of PostgreSQL, the write-ahead log and offloads."""
-        if (reason := self.context.database.heartbeat_connection.last_error) is not None:
+        database = self.context.database
+        if reason := database.heartbeat_connection.last_error or database.wal_connection.last_error:
             yield RemoteProblem("PostgreSQL is unavailable", reason, "DATABASE_UNAVAILABLE")
         if self.wal.capacity.is_rejecting:
             yield RemoteProblem("The write-ahead log is full", "produce requests are rejected", "WAL_FULL")

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from odradek.protocol.errors import ErrorCode
-from tests.simulation.checks.liveness import TOPIC, Prober
+from tests.simulation.checks.liveness import TOPIC, Prober, read_health
 from tests.simulation.faults.services import Route, find_sockets
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
@@ -74,6 +74,23 @@ def test_failover_takes_the_usual_time_after_connections_have_become_silent(
         await asyncio.sleep(30)
         simulation.nodes[1].process.kill()
         await write_within(prober, SESSION_TIMEOUT_S + (5 if spares_heartbeats else 2.5))
+
+    simulate(scenario)
+
+
+def test_a_broker_that_sends_heartbeats_but_cannot_commit_reports_a_problem(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        prober, node = await start_cluster(simulation), simulation.nodes[0]
+        link = simulation.network.links[node.host, simulation.database.primary_host]
+        link.refusal_count += 1
+        for relay in [each for each in simulation.database.relays if each.name == f"odradek-{node.id} wal"]:
+            relay.socket.reset()
+        writing = asyncio.create_task(write_within(prober, 10))
+        await asyncio.sleep(2)
+        assert "degraded: PostgreSQL" in await read_health(node)
+        link.refusal_count -= 1
+        await writing
+        assert not await read_health(node)
 
     simulate(scenario)
 
