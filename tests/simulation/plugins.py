@@ -92,7 +92,7 @@ class Fault(Plugin):
     weight: float = 1.0
     interrupts: Collection[Service] = tuple(Service)
     extra_recovery_s: float = 0.0
-    is_latent: ClassVar[bool] = False
+    is_latent: bool = False
 
     async def inject(self) -> bool:
         """Cause the fault, wait with `hold`, and repair it. Return False if there is nothing to apply it to now."""

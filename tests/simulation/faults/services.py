@@ -12,6 +12,9 @@ from tests.simulation.runtime.network import Network, Socket
 from tests.simulation.runtime.store import REQUEST_TIMEOUT_S, STORE_HOST
 from tests.simulation.simulation import CLIENTS_HOST
 
+WATCHDOG_S = 40.0
+"""The watchdog checks every 5 s, and a broker leaves once another has used the failing service for 35 s."""
+
 
 class Route(NamedTuple):
     """The connections that one host opens to another."""
@@ -137,6 +140,22 @@ class ServiceFault(Fault):
 class DatabaseFault(ServiceFault):
     name = "database"
     kinds = (*ServiceFault.kinds, "reject_writes")
+    _refusal_count = 0
+
+    @property
+    def is_latent(self) -> bool:
+        """A refusal may spare the connection for heartbeats, so that only the watchdog makes the broker leave."""
+        return self._refusal_count > 0
+
+    @property
+    def extra_recovery_s(self) -> float:
+        return WATCHDOG_S if self.is_latent else 0.0
+
+    async def refuse(self, routes: Sequence[Route]) -> None:
+        self._refusal_count += 1
+        self.scenario.liveness.allow_recovery(self)
+        await super().refuse(routes)
+        self._refusal_count -= 1
 
     def is_applicable(self) -> bool:
         return self.scenario.topology.cluster_size > 0
@@ -158,8 +177,7 @@ class StoreFault(ServiceFault):
     kinds = ("refuse", "reset", "lose_replies", "reject_writes")
     weight = 1.0
     is_latent = True
-    extra_recovery_s = 40.0
-    """The watchdog checks every 5 s, and a broker leaves once another has used the store for 35 s."""
+    extra_recovery_s = WATCHDOG_S
 
     @property
     def interrupts(self) -> Collection[Service]:
@@ -185,7 +203,7 @@ class StoreFault(ServiceFault):
 class SilentStoreFault(StoreFault):
     name = "silent-store"
     kinds = ("silence", "silence_one_direction", "delay", "forget_connections", "stall_connections")
-    extra_recovery_s = StoreFault.extra_recovery_s + 2 * REQUEST_TIMEOUT_S
+    extra_recovery_s = WATCHDOG_S + 2 * REQUEST_TIMEOUT_S
     """A request fails only after two attempts have timed out."""
 
 
