@@ -7,14 +7,15 @@ from contextlib import closing, suppress
 from tests.simulation.client import Client, Connection, Retriable
 from tests.simulation.plugins import Fault
 
-MOVE_COUNTS = (3, 3, 30)
+MOVE_COUNTS = (3, 30)
 
 
 class Move(Fault):
     """Moves partitions to another broker or, on a single node, to another log directory. Ignores the responses."""
 
     name = "move"
-    weight = 2.0
+    probability = 0.6
+    weight = 3.0
 
     def is_applicable(self) -> bool:
         topology = self.scenario.topology

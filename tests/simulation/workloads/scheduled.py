@@ -21,6 +21,11 @@ PROBE_COUNT = 3
 class ScheduledWorkload(Workload):
     name = "scheduled"
 
+    def draw_properties(self) -> dict[str, object]:
+        """Offload records while they are pending. With the default interval, most would be due before that."""
+        interval_ms = int(self.rng.choice((1_000, 4_000)) * self.scenario.time_scale)
+        return {"odradek.cluster.checkpoint.interval.ms": interval_ms} if self.rng.random() < 0.7 else {}
+
     async def set_up(self) -> None:
         self._client = Client(self.simulation, "scheduled reader")
         self._ledger = Ledger(self.simulation, (TOPIC, 0))
@@ -34,7 +39,7 @@ class ScheduledWorkload(Workload):
         await asyncio.gather(self._produce(), self._consume())
 
     async def _produce(self) -> None:
-        rng, max_delay_ms = self.rng, self.rng.choice((1_000, 8_000, 30_000, 45_000))
+        rng, max_delay_ms = self.rng, self.rng.choice((1_000, 10_000, 45_000, 45_000))
         while not self.scenario.is_ending:
             times_ms = [self.simulation.now_ms() + int(max_delay_ms * rng.uniform(-1, 1) ** 3) for _ in range(3)]
             await self._ledger.append([Record(rng.randbytes(8), timestamp=t) for t in times_ms[: rng.randint(1, 3)]])
