@@ -84,6 +84,10 @@ class PartitionOffline(PartitionError, AlreadyReportedError, code=ErrorCode.KAFK
     """The log directory of the partition has failed."""
 
 
+class HighWatermarkBehind(PartitionError, AlreadyReportedError, code=ErrorCode.KAFKA_STORAGE_ERROR):
+    """The high watermark is below acknowledged records, because the local disk has not written them yet."""
+
+
 class DeleteRecordsTimeout(PartitionError, code=ErrorCode.REQUEST_TIMED_OUT):
     """A new log start offset was not committed within the request's timeout. It may still take effect."""
 

@@ -24,6 +24,7 @@ from odradek.broker.partition.durability import PartitionDurability, PartitionIo
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
+    HighWatermarkBehind,
     NotEnoughReplicas,
     NotLeader,
     UnknownLeaderEpoch,
@@ -110,6 +111,7 @@ class Partition:
         "_now_ms",
         "_on_failure",
         "_waiters",
+        "acknowledged_offset",
         "durability",
         "failure",
         "is_deleted",
@@ -147,6 +149,7 @@ class Partition:
         self.replica_count = 1
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
         self.is_deleted = False
+        self.acknowledged_offset = 0  # end of the latest append that was acknowledged before its local write
         self.failure: Exception | None = None  # why delayed appends will never be acknowledged
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
         self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
@@ -367,6 +370,11 @@ class Partition:
         if acks == ACKS_ALL and self.log.high_watermark < end_offset:
             return False
         return not self.durability.is_awaiting_disk(end_offset)
+
+    def ensure_current_high_watermark(self) -> None:
+        """Raise HighWatermarkBehind if a client that reads to the high watermark would miss acknowledged records."""
+        if self.log.high_watermark < self.acknowledged_offset:
+            raise HighWatermarkBehind(f"The disk has not written the latest records of {self.tp} yet.")
 
     def append_marker(self, marker: TransactionMarker) -> AppendResult:
         """Append a transaction marker, which may advance the last stable offset. Blocks and raises like `append`."""

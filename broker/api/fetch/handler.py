@@ -49,6 +49,7 @@ from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.partition.errors import (
+    HighWatermarkBehind,
     InconsistentTopicIdRequested,
     LeaseExpired,
     NotLeader,
@@ -104,7 +105,7 @@ REDUCED_FETCH_BYTES: Final = 1024 * 1024
 DISK_WAIT_MS: Final = 1_000
 """A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""
 
-_TRANSIENT_ERRORS: Final = (RemoteStorageError, PartitionOpening, LeaseExpired)
+_TRANSIENT_ERRORS: Final = (RemoteStorageError, PartitionOpening, LeaseExpired, HighWatermarkBehind)
 """These do not end the wait."""
 
 _READ_ORDER: Final = attrgetter("order")
@@ -539,6 +540,8 @@ class _FetchReader:
         max_offset = offsets.last_stable_offset if self._is_read_committed else offsets.high_watermark
         if not self.has_lease and not offsets.log_start_offset <= params.fetch_offset < max_offset:
             raise LeaseExpired
+        if params.fetch_offset >= max_offset:
+            partition.ensure_current_high_watermark()
         if params.last_fetched_epoch >= 0:
             epoch, end_offset = log.end_offset_for_epoch(params.last_fetched_epoch)
             if not self.has_lease and (epoch < params.last_fetched_epoch or end_offset < params.fetch_offset):

@@ -329,6 +329,7 @@ async def _run_concurrently(lookups: list[Callable[[], Awaitable[None]]]) -> Non
 
 def _get_max_offset(partition: Partition, request: ListOffsetsRequest) -> int:
     if request.replica_id == CONSUMER_REPLICA_ID:
+        partition.ensure_current_high_watermark()
         return partition.fetch_upper_bound(request.isolation_level)
     return partition.log.log_end_offset
 

@@ -121,6 +121,8 @@ def _is_lost_by_demotion(partition: Partition) -> bool:
 
 def _find_failure(partition: Partition, end_offset: int, acks: int) -> Exception | None:
     if partition.durability.acknowledgement.is_committed(end_offset):
+        if partition.durability.is_awaiting_disk(end_offset):
+            partition.acknowledged_offset = max(partition.acknowledged_offset, end_offset)
         return None
     if partition.failure is not None:  # checked early: an fsync that succeeds after a failed one proves nothing
         return partition.failure
