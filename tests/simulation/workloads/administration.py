@@ -231,6 +231,8 @@ class Administrator:
         dirs = [{"path": self._rng.choice(self._nodes[0].properties["log.dirs"].split(",")), "topics": topics}]
         expected = [ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.REPLICA_NOT_AVAILABLE]
         await self._call(client, "alter_replica_log_dirs", 2, lambda r: r.results[0].partitions[0], expected, dirs=dirs)
+        if self._rng.random() < 0.7:  # the response precedes the copy, which takes only a few fsyncs
+            await self._produce(index, client)
 
     async def _change_acl(self, client: Client) -> None:
         if self._principals and self._rng.random() < 0.4:
