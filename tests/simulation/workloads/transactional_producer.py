@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -144,15 +145,20 @@ class TransactionalProducer(Producer):
         await self.client.retry(commit)
 
     async def end(self, *, is_commit: bool) -> None:
-        """Commit or abort. The enqueued batches must have been flushed."""
-        started_s, attempt_count = self.client.simulation.now_s, 0
+        """Commit or abort. The enqueued batches must have been flushed.
+
+        In version 1, an attempt without a response can arrive later and end the next transaction, in Kafka too
+        (KAFKA-17754). Unlike stock clients, this producer then bumps its epoch, so that the checks need no exception.
+        """
+        started_s, attempt_count, response_count = self.client.simulation.now_s, 0, 0
 
         async def attempt() -> Struct:
-            nonlocal attempt_count
+            nonlocal attempt_count, response_count
             self.is_outcome_unknown, attempt_count = attempt_count > 0, attempt_count + 1
             response = await self._request_coordinator(
                 "end_txn", 3 + self.version, committed=is_commit, **self._identity()
             )
+            response_count += 1
             self._check(response.error_code, "EndTxn")
             return response
 
@@ -161,6 +167,9 @@ class TransactionalProducer(Producer):
         self._added.clear()
         if self.version == 2:
             self.start_epoch(response.producer_id, response.producer_epoch)
+        elif response_count < attempt_count:
+            with suppress(Rejected):  # the next transaction fails instead
+                await self.init()
 
     def _identity(self) -> dict[str, Any]:
         return {
