@@ -18,14 +18,14 @@ def runner() -> Iterator[Runner]:
 
 
 @pytest.fixture
-def simulate(runner: Runner) -> Callable[..., Result]:
+def simulate(runner: Runner, request: pytest.FixtureRequest) -> Callable[..., Result]:
     """Return a function that runs a scenario and fails the test if the scenario fails.
 
     The order of sets of strings depends on SEED, so the scenario must pass with every interleaving.
     """
 
     def simulate(scenario: Callable[[Simulation], Awaitable[None]], seed: int = 1) -> Result:
-        result = runner.run(seed, scenario)
+        result = runner.run(seed, scenario, name=f"{request.node.originalname}-")
         if result.failure is not None:
             pytest.fail("\n".join([*map(str, result.events[-SHOWN_EVENT_COUNT:]), result.failure]), pytrace=False)
         return result

@@ -69,11 +69,19 @@ class Runner:
             self._postgres.close()
 
     def run(
-        self, seed: int, scenario: Callable[[Simulation], Awaitable[None]], *, timeout_s: float = REAL_TIMEOUT_S
+        self,
+        seed: int,
+        scenario: Callable[[Simulation], Awaitable[None]],
+        *,
+        name: str = "",
+        timeout_s: float = REAL_TIMEOUT_S,
     ) -> Result:
-        """Run a scenario, and fail it if it takes more than `timeout_s` of real time."""
+        """Run a scenario, and fail it if it takes more than `timeout_s` of real time.
+
+        Simulations with the same seed and name use the same directory, so they wait for each other.
+        """
         while True:
-            with _claim_directory(seed) as directory:
+            with _claim_directory(f"{name}{seed}") as directory:
                 data = _run_in_child(partial(self._simulate, seed, scenario, directory), timeout_s)
             if not data:
                 failure = f"the simulator crashed, or ran for more than {timeout_s:g} s; see the standard error"
@@ -179,10 +187,10 @@ def _run_in_child(simulate: Callable[[], Result | None], timeout_s: float) -> by
 
 
 @contextmanager
-def _claim_directory(seed: int) -> Iterator[Path]:
-    """Lock a seed's directory. Paths appear in requests and logs, so they must be the same in each run of a seed."""
+def _claim_directory(name: str) -> Iterator[Path]:
+    """Lock a directory. Paths appear in requests and logs, so they must be the same in each run of a seed."""
     root = Path("/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir()).resolve()
-    directory = root / f"odradek-simulation-{os.getuid():010d}" / str(seed)
+    directory = root / f"odradek-simulation-{os.getuid():010d}" / name
     directory.parent.mkdir(mode=0o700, exist_ok=True)
     lock_path = directory.with_suffix(".lock")
     while True:
