@@ -139,6 +139,7 @@ class CoordinatorComponents:
             list_end_offsets=partial(list_end_offsets, partitions, controller.get_image, peers),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
+            shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
         self.marker_appender.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)

@@ -118,6 +118,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
+        shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
 
     NAME = "group-coordinator"
@@ -143,8 +144,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
+        shards_move: bool = False,
     ) -> None:
         # Set before the base class is initialized, because shards depend on them.
+        self._shards_move = shards_move
         self._config = config
         self._image = image
         self._consumer_config = consumer_config
@@ -237,9 +240,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return shard
 
     def _on_shard_loaded(self, partition: int, shard: GroupCoordinatorShard) -> None:
-        """Complete the deletions of topics that a crash, an outage or a change of the leader has interrupted."""
+        """Complete the deletions of topics that an outage or a change of the leader has interrupted.
+
+        Like Kafka, a single node keeps the offsets of missing topics. Its metadata log may have been rolled back.
+        """
         self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
-        self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
+        if self._shards_move:
+            self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
 
     def _submit_with_retries(
         self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[None]]

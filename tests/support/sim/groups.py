@@ -204,6 +204,7 @@ class GroupRig:
         time: SimTime | None = None,
         partition_count: int = 4,
         is_started: bool = True,
+        is_clustered: bool = False,
         topics: dict[str, TopicImage] | None = None,
         **config: Any,
     ) -> None:
@@ -244,6 +245,7 @@ class GroupRig:
             persister=self.persister,
             list_end_offsets=self._list_end_offsets,
             run_in_executor=run_inline,
+            shards_move=is_clustered,
         )
         handlers = (
             FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID, self.image, StubCoordinator()),

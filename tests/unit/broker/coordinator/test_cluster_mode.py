@@ -23,7 +23,7 @@ from tests.support.waiting import settle
 
 
 async def test_outage_gives_retriable_errors_and_restarts_session_timeouts() -> None:
-    rig = GroupRig()
+    rig = GroupRig(is_clustered=True)
     joining = rig.start(join_request(session_timeout_ms=10_000), 3)
     await rig.time.advance(0)
     joined = await joining
@@ -43,7 +43,7 @@ async def test_outage_gives_retriable_errors_and_restarts_session_timeouts() -> 
 
 
 async def test_outage_fails_waiting_requests_and_keeps_a_write_that_commits_later() -> None:
-    rig = GroupRig()
+    rig = GroupRig(is_clustered=True)
     rig.log.stall = asyncio.Event()
     commits = [asyncio.ensure_future(rig.commit("g", offset)) for offset in (1, 2)]
     await settle()
@@ -63,7 +63,7 @@ async def test_outage_fails_waiting_requests_and_keeps_a_write_that_commits_late
 
 
 async def test_new_leader_epoch_reloads_state_and_deletes_offsets_of_topics_deleted_meanwhile() -> None:
-    rig = GroupRig()
+    rig = GroupRig(is_clustered=True)
     rig.add_topic("recreated", 1)
     await rig.commit("g", 1)
     other_broker = rig.restarted()
@@ -78,7 +78,7 @@ async def test_new_leader_epoch_reloads_state_and_deletes_offsets_of_topics_dele
 
 
 async def test_offset_commit_is_retriable_if_the_log_is_reopened_during_verification() -> None:
-    rig = GroupRig()
+    rig = GroupRig(is_clustered=True)
     verify = rig.verifier.verify
 
     async def verify_and_reopen(*args: object) -> object:

@@ -115,19 +115,20 @@ async def test_failed_deletion_of_offsets_is_repeated_and_spares_the_recreated_t
     rig.log.failure = None
     await rig.commit("g", 1, partition=1)
     if is_restarted:
-        rig = rig.restarted()
+        rig = rig.restarted(is_clustered=True)
     else:
         await rig.time.advance(1_000)
     assert await rig.committed("g") == {("t", 1): 1}
 
 
-async def test_load_logs_each_missing_topic_whose_offsets_it_deletes(caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_a_cluster_deletes_the_offsets_of_missing_topics_at_load(caplog: pytest.LogCaptureFixture) -> None:
     rig = GroupRig(partition_count=1)
     for group_id, topic in (("g", "t"), ("h", "t"), ("g", "u")):
         await rig.commit(group_id, 1, topic=topic)
     del rig.topics["t"]
     with caplog.at_level("INFO"):
-        assert await rig.restarted().committed("g") == {("u", 0): 1}
+        assert await rig.restarted().committed("g") == {("t", 0): 1, ("u", 0): 1}
+        assert await rig.restarted(is_clustered=True).committed("g") == {("u", 0): 1}
     assert [message.split()[-1] for message in caplog.messages if "topic=" in message] == ["topic=t"]
 
 
