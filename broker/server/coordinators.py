@@ -114,6 +114,7 @@ class CoordinatorComponents:
             image=controller.get_image,
             limit=runtime.limits.offsets,
             find_partition=self._find_local_partition,
+            shards_move=is_distributed,
         )
         self.persister = DefaultStatePersister(
             coordinator=self.share_state,

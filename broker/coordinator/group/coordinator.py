@@ -244,8 +244,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Like Kafka, a single node keeps the offsets of missing topics. Its metadata log may have been rolled back.
         """
-        self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
         if self._shards_move:
+            self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
             self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
 
     def _submit_with_retries(

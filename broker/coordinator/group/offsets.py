@@ -202,10 +202,7 @@ class OffsetMetadataManager:
         return any(each is not None and _filter_by_topic_id(each, topic_id) is None for each in offsets)
 
     def tombstones_for_missing_topics(self, image: MetadataImage) -> Iterator[CoordinatorRecord]:
-        """Yield tombstones for the committed offsets of topics that are not in the image, or have been recreated.
-
-        Logs each such topic, because it may instead be missing from a metadata log that was rolled back.
-        """
+        """Yield tombstones for the committed offsets of topics that are not in the image, or have been recreated."""
         logged_topics: set[str] = set()
         for group_id, group_offsets in self._offsets_by_group.copy().items():
             for name, partitions in group_offsets.copy().items():

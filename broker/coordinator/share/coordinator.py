@@ -64,6 +64,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         limit: The memory limit that the state counts towards.
         find_partition: Returns a hosted partition whose log may have lost consumed records in a power failure. Returns
             None for any other partition.
+        shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
 
     NAME = "share-coordinator"
@@ -82,6 +83,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         image: Callable[[], MetadataImage],
         limit: ResourceLimit,
         find_partition: Callable[[tuple[str, int]], Partition | None],
+        shards_move: bool,
     ) -> None:
         super().__init__(
             node_id,
@@ -93,6 +95,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
             max_batch_bytes=MAX_BATCH_BYTES,
         )
         self._config = config
+        self._shards_move = shards_move
         self._image = image
         self._limit = limit
         self._find_partition = find_partition
@@ -169,8 +172,10 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
 
     def _on_shard_loaded(self, partition: int, shard: ShareCoordinatorShard) -> None:
         self._runtime.submit(partition, methodcaller("truncate_to_logs"))
-        # The metadata that made this broker the leader is later than any that an earlier coordinator acted on.
-        self._runtime.submit(partition, methodcaller("delete_missing_partitions"))
+        # In a cluster, the metadata that made this broker the leader is later than any that an earlier coordinator
+        # acted on. A single node keeps the state of missing topics, because its metadata log may have been rolled back.
+        if self._shards_move:
+            self._runtime.submit(partition, methodcaller("delete_missing_partitions"))
 
     def _find_log(self, key: SharePartitionKey) -> PartitionLog | None:
         topic = self._image().topics_by_id.get(key.topic_id)

@@ -51,7 +51,12 @@ class Rig:
     """
 
     def __init__(
-        self, log: MemoryLog | None = None, image: MetadataImage | None = None, epoch_starts: list[int] | None = None
+        self,
+        log: MemoryLog | None = None,
+        image: MetadataImage | None = None,
+        epoch_starts: list[int] | None = None,
+        *,
+        is_clustered: bool = False,
     ) -> None:
         self.log, self.time, self.tasks = log or MemoryLog(), SimTime(), TaskOwner("test")
         self.image = image or MetadataImage("c", topics_by_id={TOPIC.topic_id: TOPIC})
@@ -72,6 +77,7 @@ class Rig:
             image=lambda: self.image,
             limit=self.limit,
             find_partition=lambda _: hosted if starts else None,
+            shards_move=is_clustered,
         )
         self.persister = DefaultStatePersister(
             coordinator=self.coordinator, execute=self.coordinator.execute, tasks=self.tasks, retry_timeout_s=0
@@ -284,9 +290,16 @@ async def test_deleting_a_topic_deletes_its_state(rig: Rig, is_running: bool) ->
     if is_running:
         rig.coordinator.on_metadata_update(MetadataDelta(deleted_topics=(TOPIC,)), rig.image)
     else:
-        Rig(rig.log, rig.image)
+        Rig(rig.log, rig.image, is_clustered=True)
     await settle()
     assert [record.value for record in rig.log.records()[2:]] == [None, None]
+
+
+async def test_a_single_node_keeps_the_state_of_a_topic_that_its_metadata_lacks(rig: Rig) -> None:
+    records = rig.log.records()
+    Rig(rig.log, MetadataImage("c"))
+    await settle()
+    assert rig.log.records() == records
 
 
 async def test_state_is_bounded(rig: Rig) -> None:
