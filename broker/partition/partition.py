@@ -400,6 +400,7 @@ class Partition:
             NotLeader: This broker is not the leader.
             DeleteRecordsPolicyViolation: cleanup.policy does not include delete.
             OffsetOutOfRange: The offset is below -1 or above the high watermark.
+            HighWatermarkBehind: See `ensure_current_high_watermark`.
         """
         self.increment_log_start_offset(self.plan_record_deletion(offset))
 
@@ -409,6 +410,8 @@ class Partition:
         log = self.log
         if not log.config.is_delete:
             raise DeleteRecordsPolicyViolation(f"records of {self.tp} can not be deleted due to the configured policy")
+        if offset == DELETE_TO_HIGH_WATERMARK or offset > log.high_watermark:
+            self.ensure_current_high_watermark()
         target_offset = log.high_watermark if offset == DELETE_TO_HIGH_WATERMARK else offset
         if not 0 <= target_offset <= log.high_watermark:
             raise OffsetOutOfRange(target_offset, log.log_start_offset, log.high_watermark)

@@ -34,6 +34,10 @@ def test_the_end_offset_is_never_below_an_acknowledged_record(simulate: Callable
         expected = [ErrorCode.KAFKA_STORAGE_ERROR]
         fetched = await fetch(client, ledger.partition, 1, is_committed=False, expected=expected)
         assert fetched.row.error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        for offset in (-1, 2):
+            topics = [{"name": "t", "partitions": [{"partition_index": ledger.partition[1], "offset": offset}]}]
+            response = await (await client.connect(1)).request("delete_records", 2, topics=topics, timeout_ms=500)
+            assert response.topics[0].partitions[0].error_code == ErrorCode.KAFKA_STORAGE_ERROR
         end_offset = asyncio.create_task(ledger.list_offset(client, LATEST))
         await asyncio.sleep(1)
         disk.hang_count -= 1
