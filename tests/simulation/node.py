@@ -118,6 +118,10 @@ class Node:
         elif self.is_running:
             self.process.kill()
 
+    async def wait_for_exit(self) -> None:
+        """Raise Violation if the process does not exit within two minutes."""
+        await self.simulation.wait_until(lambda: not self.is_running, 120, f"{self.name} exits after SIGTERM")
+
     async def _serve(self, environment: SimulatedEnvironment, loop: SimulatedEventLoop) -> None:
         """Mirror `odradek.broker.server.main`, without its process-wide settings."""
         overrides = [f"{key}={value}" for key, value in self.properties.items()]

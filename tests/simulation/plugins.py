@@ -8,7 +8,7 @@ import pkgutil
 import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from tests.simulation.scenario import Scenario
 
 LASTING_PROBABILITY = 0.7
+MAX_HARMLESS_DELAY_S = 0.03
+"""A probe must succeed even if each of its disk operations or packets is delayed by this much."""
 
 
 class Plugin:
@@ -105,6 +107,14 @@ class Fault(Plugin):
         self.scenario.impairments += counts
         yield
         self.scenario.impairments -= counts
+
+    def slow_down(self, delay_s: float) -> AbstractContextManager[None]:
+        """Impair all brokers if a delay is long, because a slow broker keeps its partitions."""
+        return (
+            self.impair(node.host for node in self.simulation.nodes)
+            if delay_s > MAX_HARMLESS_DELAY_S
+            else nullcontext()
+        )
 
     async def hold(self) -> None:
         """Wait for a random time between 50 ms and a minute, or until the scenario repairs all faults.

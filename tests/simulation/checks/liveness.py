@@ -1,6 +1,7 @@
 """Checks that the service resumes in time, and that the health reports agree with what clients experience.
 
-A broker is *healthy* for a `Service` if no fault holds it or impairs that service. All are after the last repair.
+A broker is *healthy* for a `Service` if no fault holds it or impairs that service. All brokers are healthy after the
+last repair.
 
 - While any broker is healthy, every partition and coordinator serves, and transactions complete.
 - Every healthy broker is ready and reports no problem.

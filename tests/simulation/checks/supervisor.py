@@ -47,10 +47,13 @@ class Supervisor(Check):
     def _is_fatal_disk_error(self, event: Event) -> bool:
         """Return whether a task has failed with an injected I/O error, without a traceback, and stopped its broker."""
         return (
-            event.text.endswith(os.strerror(errno.EIO))
+            event.text.startswith("task failed")
+            and event.text.endswith(os.strerror(errno.EIO))
             and "\n" not in event.text
             and any(
-                node.name == event.source and (not node.is_started or node.changed_s >= event.time_s)
+                node.name == event.source
+                and (node.disk_fault_count or node.disk_fault_end_s >= event.time_s - EXIT_DELAY_S)
+                and (not node.is_started or node.changed_s >= event.time_s)
                 for node in self.simulation.nodes
             )
         )

@@ -29,5 +29,5 @@ class ExitWithoutStore(NodeFault):
                 sock.reset()
             await asyncio.sleep(self.rng.uniform(0, 3))
             self.rng.choice((node.terminate, node.terminate, node.process.kill))()
-            await self.simulation.wait_until(lambda: not node.is_running, 120, f"{node.name} exits after SIGTERM")
+            await node.wait_for_exit()
             await asyncio.sleep(self.rng.uniform(0, 10))

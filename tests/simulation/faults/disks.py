@@ -72,7 +72,7 @@ class SlowDisk(DiskFault):
     async def apply(self, node: Node, disk: Disk) -> None:
         disk.delay_s = 0.005 * 200 ** self.rng.random()
         self.record(f"delay_s={disk.delay_s:.3f}")
-        with self.impair(each.host for each in self.simulation.nodes):  # a slow broker keeps its partitions
+        with self.slow_down(disk.delay_s):
             await self.hold()
         disk.delay_s = 0.0
 

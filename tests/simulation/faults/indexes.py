@@ -21,7 +21,7 @@ class TornIndexes(NodeFault):
 
     async def apply(self, node: Node) -> None:
         self.rng.choice((node.terminate, node.process.kill))()
-        await self.simulation.wait_until(lambda: not node.is_running, 120, f"{node.name} exits after SIGTERM")
+        await node.wait_for_exit()
         _tear_files(self, node, self.rng.choice((0.2, 0.8)), (".index", ".timeindex", ".txnindex", ".snapshot"))
 
 

@@ -39,7 +39,7 @@ class Restart(NodeFault):
 
     async def apply(self, node: Node) -> None:
         node.terminate()
-        await self.simulation.wait_until(lambda: not node.is_running, 120, f"{node.name} exits after SIGTERM")
+        await node.wait_for_exit()
 
 
 class Pause(NodeFault):

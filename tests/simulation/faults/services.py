@@ -106,7 +106,7 @@ class ServiceFault(Fault):
 
     async def delay(self, routes: Sequence[Route]) -> None:
         delay_s = round(0.01 * 500 ** self.rng.random(), 3)
-        with self.impair(node.host for node in self.simulation.nodes):  # a slow broker keeps its partitions
+        with self.slow_down(delay_s):
             await self._hold_with(raise_links(self._network, add_reverse_links(routes), "delay_s", delay_s))
 
     async def forget_connections(self, routes: Sequence[Route]) -> None:

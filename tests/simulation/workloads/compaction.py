@@ -36,7 +36,7 @@ class Write:
     Attributes:
         cleanable_ms: The earliest time at which the cleaner can process the record.
         may_be_committed: False while its transaction is open, and after an abort.
-        is_committed: Whether the producer has been told so.
+        is_committed: Whether the commit was acknowledged.
         offset: Infinite until it has been acknowledged or read.
     """
 

@@ -184,19 +184,22 @@ class Producer:
     async def _find_forgotten(self, batch: ProducerBatch) -> int | None:
         """Return the offset of a batch that the log contains, but that a restarted single node need not recognize.
 
-        Kafka's producer snapshot has only the last batch of each producer, so this requires that a later batch was in
-        flight before the restart. A stock client would bump its epoch and write a duplicate, or abort its transaction.
+        Kafka's producer snapshot has only the last batch of each producer, so this requires that the next batch was
+        stored before the restart. A stock client would bump its epoch and write a duplicate, or abort its transaction.
         """
         simulation, later = self.client.simulation, self._queues[batch.partition][1:]
         if simulation.is_cluster or all(each.first_sent_ms > simulation.nodes[0].started_ms for each in later):
             return None
         identify, offset = attrgetter("producer_id", "producer_epoch", "base_sequence"), 0
-        wanted = identify(batches.parse(batch.data)[0])
+        wanted, following = (identify(batches.parse(each.data)[0]) for each in (batch, later[0]))
+        base_offset = None
         while True:
             fetched = await fetch(self.client, batch.partition, offset, is_committed=False, max_wait_ms=500)
             for stored in batches.parse(fetched.row.records or b""):
                 if identify(stored) == wanted:
+                    base_offset = stored.base_offset
+                elif identify(stored) == following:
                     simulation.timeline.counts["producer: batch in flight forgotten in a restart"] += 1
-                    return stored.base_offset
+                    return base_offset
             if (offset := fetched.next_offset) >= fetched.row.high_watermark:
                 return None

@@ -150,15 +150,15 @@ class TransactionalProducer(Producer):
         In version 1, an attempt without a response can arrive later and end the next transaction, in Kafka too
         (KAFKA-17754). Unlike stock clients, this producer then bumps its epoch, so that the checks need no exception.
         """
-        started_s, attempt_count, response_count = self.client.simulation.now_s, 0, 0
+        started_s, attempt_count, unanswered_count = self.client.simulation.now_s, 0, 0
 
         async def attempt() -> Struct:
-            nonlocal attempt_count, response_count
+            nonlocal attempt_count, unanswered_count
             self.is_outcome_unknown, attempt_count = attempt_count > 0, attempt_count + 1
-            response = await self._request_coordinator(
-                "end_txn", 3 + self.version, committed=is_commit, **self._identity()
-            )
-            response_count += 1
+            connection = await self.client.coordinator(TRANSACTION, self.transactional_id)
+            unanswered_count += 1
+            response = await connection.request("end_txn", 3 + self.version, committed=is_commit, **self._identity())
+            unanswered_count -= 1
             self._check(response.error_code, "EndTxn")
             return response
 
@@ -167,7 +167,7 @@ class TransactionalProducer(Producer):
         self._added.clear()
         if self.version == 2:
             self.start_epoch(response.producer_id, response.producer_epoch)
-        elif response_count < attempt_count:
+        elif unanswered_count:
             with suppress(Rejected):  # the next transaction fails instead
                 await self.init()
 
