@@ -163,7 +163,9 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
         # A live copy simulates a crash: preallocated indexes, no clean shutdown marker and stale checkpoints.
         eventually(lambda: checkpointed_offset(kafka, "log-start-offset-checkpoint", "shortened") == 100)
         crashed = root / "crashed"
-        shutil.copytree(kafka.data_directory, crashed)
+        kafka.pause()  # otherwise it renames files during the copy
+        shutil.copytree(kafka.data_directory, crashed, ignore=shutil.ignore_patterns("*.tmp"))
+        kafka.resume()
         kafka.stop()
 
         ours = _start_on_copy(track(BrokerProcess(root / "after-crash", PROPERTIES)), crashed)
