@@ -125,7 +125,8 @@ class LogDirLoader:
         self.logs_to_load: Sequence[LogToLoad] = ()
         self.log_count = 0
         self.bytes_to_scan = 0
-        self.paths_to_delete: list[str] = []  # duplicate logs, and logs whose deletion was interrupted
+        self.paths_to_delete: list[str] = []  # logs whose deletion was interrupted
+        self.duplicate_logs: list[LogToLoad] = []  # set by discard_duplicate
         self.recovery_points: Mapping[TopicPartition, int] = {}
         self.log_start_offsets: Mapping[TopicPartition, int] = {}
         self.high_watermarks: Mapping[TopicPartition, int] = {}
@@ -201,7 +202,7 @@ class LogDirLoader:
         self.logs_to_load = [log for log in self.logs_to_load if log is not log_to_load]
         self._queue.remove(log_to_load)
         self.log_count -= 1
-        self.paths_to_delete.append(log_to_load.path)
+        self.duplicate_logs.append(log_to_load)
 
     def _find_logs(self) -> list[LogToLoad]:
         """List the directory's current and future logs, warning about unrecognized subdirectories."""

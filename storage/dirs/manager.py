@@ -295,6 +295,7 @@ class LogManager:
                 raise failure
             elif not loader.is_stopped:
                 self._register_loaded_logs(loader)
+                self._delete_duplicate_logs(loader)
         for loader in self.loaders:
             copies = {path for paths in loader.missing_logs.copies.values() for path in paths}
             self._resume_deletions(loader.log_dir, [path for path in loader.paths_to_delete if path not in copies])
@@ -314,6 +315,14 @@ class LogManager:
                 self._register_current_log(log_to_load.tp, log_to_load.log, loader)
         loader.log_dir.mark_loaded(DATA_LOGS)
         loader.drop_log_references()
+
+    def _delete_duplicate_logs(self, loader: LogDirLoader) -> None:
+        """Rename them now, because a new log may be created at the same path before they are purged."""
+        try:
+            for duplicate in loader.duplicate_logs:
+                self._renamer.delete_unloaded_log(duplicate.tp, duplicate.path, loader.log_dir, 0)
+        except StorageFailure as failure:
+            self.handle_log_dir_failure(loader.log_dir, failure)
 
     def _register_offline_log(self, log_to_load: LogToLoad, loader: LogDirLoader) -> None:
         tp, files = log_to_load.tp, (loader.recovery_points, loader.log_start_offsets, loader.high_watermarks)
@@ -602,7 +611,7 @@ class LogManager:
                 self._renamer.delete(*removed, delay_ms)
             for log_dir in self.online_dirs():
                 if tp in log_dir.offline_logs:
-                    self._renamer.delete_offline_log(tp, log_dir, delay_ms)
+                    self._renamer.delete_unloaded_log(tp, log_dir.offline_logs.pop(tp).path, log_dir, delay_ms)
         finally:
             self.drop_future_log(tp, delay_ms=delay_ms)
 

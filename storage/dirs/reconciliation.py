@@ -231,7 +231,7 @@ class LogReconciler:
                     continue
                 logger.warning("abandoning move partition=%s dir=%s", tp, offline_log.path)
                 try:
-                    self._renamer.delete_offline_log(tp, log_dir, 0)
+                    self._renamer.delete_unloaded_log(tp, log_dir.offline_logs.pop(tp).path, log_dir, 0)
                 except StorageFailure as failure:
                     self._registry.handle_log_dir_failure(log_dir, failure)
 
@@ -242,9 +242,18 @@ class LogReconciler:
         )
         if future_log.log.topic_id is None and current_log.topic_id is not None:
             try:
-                future_log.log.assign_topic_id(current_log.topic_id)
+                self._assign_topic_id_or_drop(future_log, current_log.topic_id)
             except StorageFailure as failure:
                 self._registry.handle_log_dir_failure(future_log.log_dir, failure)
+
+    def _assign_topic_id_or_drop(self, future_log: FutureLog, topic_id: bytes) -> None:
+        try:
+            future_log.log.assign_topic_id(topic_id)
+        except StorageFailure as failure:
+            if not failure.is_transient:
+                raise
+            logger.warning("abandoning move partition=%s dir=%s", future_log.tp, future_log.log.path)
+            self._future_log_manager.drop_future_log(future_log.tp, delay_ms=0)
 
     def _promote(self, future_log: FutureLog) -> None:
         future_path = future_log.log.path

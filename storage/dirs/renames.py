@@ -211,9 +211,8 @@ class LogRenamer:
             else:  # the topic is no longer in the metadata, so startup would mark any remains as stray
                 remove_log_files(self._fs, path)
 
-    def delete_offline_log(self, tp: TopicPartition, log_dir: LogDir, delay_ms: int) -> None:
-        """Like `delete`, for a log that could not be loaded."""
-        path = log_dir.offline_logs.pop(tp).path
+    def delete_unloaded_log(self, tp: TopicPartition, path: str, log_dir: LogDir, delay_ms: int) -> None:
+        """Like `delete`, for the directory of a log that is not open."""
         target = os.path.join(log_dir.path, self.unique_dir_name(tp, DELETE_DIR_SUFFIX))
         try:
             self._rename_for_deletion(log_dir, path, target)

@@ -1,14 +1,17 @@
 """Tests for recovering future logs at startup and keeping, promoting or marking them as stray."""
 
+import errno
 import os
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.errors import StorageFailure
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.segment.names import (
     CLEANER_CHECKPOINT,
@@ -170,6 +173,31 @@ def test_future_log_with_lost_topic_id_inherits_it(manager_with_move, start, tmp
     reconcile_allowing_missing_topic_id(manager)
     assert manager.future_logs[TP].log.topic_id == TOPIC_ID
     assert start().future_logs[TP].log.topic_id == TOPIC_ID
+
+
+def test_move_is_abandoned_if_its_topic_id_finds_no_space(manager_with_move, start, tmp_path, monkeypatch):
+    (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
+    (tmp_path / "b" / name / "partition.metadata").unlink()
+    manager = start()
+    monkeypatch.setattr(PosixFileSystem, "write_file", Mock(side_effect=DiskFull(errno.ENOSPC, "full")))
+    reconcile_allowing_missing_topic_id(manager)
+    assert all(log_dir.is_online for log_dir in manager.dirs)
+    assert (manager.future_logs, manager.logs[TP].log_end_offset) == ({}, 9)
+    assert not (tmp_path / "b" / name).exists()
+
+
+def test_new_log_at_the_path_of_an_unused_duplicate_is_not_purged(start, tmp_path):
+    """A power failure has undone the deletion of a topic, and has lost the id of its successor in directory a."""
+    manager = start()
+    manager.set_preferred_dir(TP, str(tmp_path / "b"))
+    append(manager.create(TP, OTHER_ID, CONFIG))
+    (tmp_path / "a" / "t-0").mkdir()
+    (tmp_path / "a" / "t-0" / f"{0:020}.log").touch()
+    manager = start()
+    reconcile(manager)
+    append(manager.create(TP, TOPIC_ID, CONFIG, directory_id=manager.dirs[0].directory_id))
+    purge_deleted_logs(manager, 1 << 60)
+    assert start().logs[TP].log_end_offset == 1
 
 
 def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
