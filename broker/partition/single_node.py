@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Final
 
 from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE
@@ -55,6 +56,8 @@ class SingleNodeHosting:
         self._applied_delta: MetadataDelta | None = None  # applied by `prepare_update`, but not yet published
         # Partitions whose log could not be created or recovered yet, because the disks were full or stalled.
         self._postponed: dict[TopicPartition, PartitionDelta] = {}
+        # Those of them whose log is open and lacks only its topic id. It must not be recreated if its directory fails.
+        self._logs_without_topic_id: dict[TopicPartition, PartitionLog] = {}
         self._creation_lock = asyncio.Lock()  # keeps an image from being published while postponed logs are created
         self._has_image = False
         self._is_reconciled = False  # set by reconcile_logs
@@ -144,7 +147,7 @@ class SingleNodeHosting:
         async with self._creation_lock:
             entries = [entry for tp, entry in self._postponed.items() if self._partitions.is_offline(tp)]
             await self._create_logs(entries, get_image(), run_io)
-            for tp in [tp for tp in self._postponed if tp in self._logs.logs]:
+            for tp in [tp for tp in self._postponed if tp in self._logs.logs and tp not in self._logs_without_topic_id]:
                 self._create_or_update_partition(self._postponed.pop(tp), get_image(), {}, is_new=True)
 
     async def _create_logs(self, missing: list[PartitionDelta], image: MetadataImage, run_io: RunInExecutor) -> None:
@@ -154,7 +157,9 @@ class SingleNodeHosting:
         entries = {entry.topic_partition: entry for entry in missing}
         new_logs: list[NewLog] = []
         for tp, entry in entries.items():
-            if self._logs.has_offline_log(tp):
+            if tp in self._logs_without_topic_id:
+                await self._retry_topic_id(self._logs_without_topic_id[tp], entry.topic.topic_id, run_io)
+            elif self._logs.has_offline_log(tp):
                 await self._retry_recovery(tp, run_io)
             else:
                 directory_id = self._assigned_directory_id(entry.image)
@@ -166,6 +171,15 @@ class SingleNodeHosting:
                     self._postponed[tp] = entries[tp]
             for failure in result.dir_failures.values():
                 self._partitions.handle_storage_failure(failure)
+
+    async def _retry_topic_id(self, log: PartitionLog, topic_id: bytes, run_io: RunInExecutor) -> None:
+        if log.is_closed:
+            return
+        try:
+            await run_io(partial(log.assign_topic_id, topic_id))
+            self._logs_without_topic_id.pop(log.tp, None)
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
 
     async def _retry_recovery(self, tp: TopicPartition, run_io: RunInExecutor) -> None:
         for recovery in self._logs.plan_recovery(tp):
@@ -309,6 +323,10 @@ class SingleNodeHosting:
         except (StorageError, OSError) as failure:
             logger.error("partition offline partition=%s reason=%s", tp, failure)
             self._partitions.mark_offline(tp)
+            if isinstance(failure, StorageFailure) and failure.is_transient:
+                self._postponed[tp] = entry
+                if tp in self._logs.logs:
+                    self._logs_without_topic_id[tp] = self._logs.logs[tp]
             return None
         return log
 
@@ -355,6 +373,7 @@ class SingleNodeHosting:
         for index in range(len(topic.partitions)):
             tp = TopicPartition(topic.name, index)
             self._postponed.pop(tp, None)
+            self._logs_without_topic_id.pop(tp, None)
             partition = self._partitions.remove(tp)
             if partition is not None:
                 partition.is_deleted = True
