@@ -67,3 +67,25 @@ def test_upgrading_a_group_before_its_first_generation_returns_a_positive_epoch(
         await joining
 
     simulate(scenario)
+
+
+def test_a_static_member_that_upgrades_a_rebalancing_group_receives_all_partitions(
+    simulate: Callable[..., Result],
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_single_node({"offsets.topic.num.partitions": "1"})
+        await simulation.start_nodes()
+        group = Group("group", 2, is_migrating=True, members=[])
+        static = ClassicMember(Client(simulation, "static"), group, "instance")
+        leaving = ConsumerMember(Client(simulation, "leaving"), group, None)
+        await static.client.create_topic(group.name, group.partition_count)
+        await send_heartbeats(leaving, static)
+        assert len(static.claims) == len(leaving.claims) == 1
+
+        await leaving.leave()  # the group is downgraded, and its rebalance waits for the static member
+        successor = ConsumerMember(Client(simulation, "successor"), group, "instance")
+        await send_heartbeats(successor)
+
+        assert sorted(successor.claims) == [0, 1]
+
+    simulate(scenario)

@@ -104,7 +104,8 @@ class GroupMigrator:
                 )
             group.target_assignments[converted.member_id] = target
             group.update_member(converted)
-        group.metadata_hash = self._context.topic_hashes.group_hash(group.subscribed_topic_names, self._context.image())
+        # The metadata hash stays unset, so that even the replacement of a static member bumps the group epoch. The
+        # classic assignment is incomplete during a rebalance, and until its leader has noticed new partitions.
         records.append(classic_group_tombstone(group_id))
         records.extend(new_group_records(group))
         logger.info("upgrading classic group to consumer group group=%s members=%d", group_id, len(group.members))
