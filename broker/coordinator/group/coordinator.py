@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -51,7 +51,6 @@ from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, Grou
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
-from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.runtime import MAX_CHUNK_RECORDS, TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
@@ -247,11 +246,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if self._shards_move:
             self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
             self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
-
-    def _submit_with_retries(
-        self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[None]]
-    ) -> None:
-        submit_with_retries(partial(self._runtime.submit_when_loaded, partition), self._timers, operation)
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:
         """Return a consumer group's effective config: broker defaults plus group overrides.

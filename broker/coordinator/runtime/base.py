@@ -11,11 +11,13 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import ClassVar, Generic, TypeVar
 
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress, CoordinatorNotAvailable
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, CoordinatorShard
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, leaders_if_changed, partition_for
+from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
@@ -190,6 +192,10 @@ class Coordinator(ABC, Generic[S]):
     def is_internal_topic_missing(self) -> bool:
         """Whether the coordinator is running but its internal topic does not exist."""
         return not self._partition_count and not self._is_closed and self._log.has_lease()
+
+    def _submit_with_retries(self, partition: int, operation: Callable[[S], CoordinatorResult[None]]) -> None:
+        """Submit an operation to a shard, which may still be loading, until it is written or the shard is unloaded."""
+        submit_with_retries(partial(self._runtime.submit_when_loaded, partition), self._timers, operation)
 
     async def _submit_to_all_shards(self, operation: Callable[[S], CoordinatorResult[None]]) -> None:
         """Submit an operation (a function that returns records to write) to every active shard.

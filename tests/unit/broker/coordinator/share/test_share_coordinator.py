@@ -295,6 +295,15 @@ async def test_deleting_a_topic_deletes_its_state(rig: Rig, is_running: bool) ->
     assert [record.value for record in rig.log.records()[2:]] == [None, None]
 
 
+async def test_deleting_the_state_of_a_deleted_topic_is_retried(rig: Rig) -> None:
+    rig.image, rig.log.failure = MetadataImage("c"), StorageDown()
+    rig.coordinator.on_metadata_update(MetadataDelta(deleted_topics=(TOPIC,)), rig.image)
+    await settle()
+    rig.log.failure = None
+    await rig.time.advance(600)
+    assert [record.value for record in rig.log.records()[2:]] == [None, None]
+
+
 async def test_a_single_node_keeps_the_state_of_a_topic_that_its_metadata_lacks(rig: Rig) -> None:
     records = rig.log.records()
     Rig(rig.log, MetadataImage("c"))
