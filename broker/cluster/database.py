@@ -208,7 +208,8 @@ class ClusterDatabase:
         await self.wal_connection.fetch_once("SELECT odradek.probe_wal($1)", self.writer.id, timeout_s=COMMIT_TIMEOUT_S)
         for connection in (self.metadata_connection, self.catalog_connection):
             if connection.last_error is not None or not connection.generation:
-                await connection.fetch_once("SELECT", timeout_s=COMMIT_TIMEOUT_S)
+                # asyncpg 0.32 writes beyond its allocation when it frees a row that has no columns.
+                await connection.fetch_once("SELECT 1", timeout_s=COMMIT_TIMEOUT_S)
 
     async def read_wal(self, source_writer_id: int, after_sequence: int, max_bytes: int) -> list[WalRow]:
         """Return the next rows of a fenced writer's WAL, at least one unless it ends. Call after `acquire_partitions`.
