@@ -318,7 +318,7 @@ class LogAppender:
         """Atomically append one batch as the leader, without flushing. See `PartitionLog.append`."""
         state = self._state
         if state.is_closed:
-            raise LogClosed(str(state.tp))
+            raise LogClosed(f"the log of {state.tp} is closed")
         config = state.config
         if validated is None:
             now_ms = state.clock.now_ms()

@@ -53,7 +53,7 @@ class LogReader:
         """Locate complete batches without reading them. See `PartitionLog.read`."""
         state = self._state
         if state.is_closed:
-            raise LogClosed(str(state.tp))
+            raise LogClosed(f"the log of {state.tp} is closed")
         offsets = state.offsets
         log_end_offset = offsets.log_end_offset
         if not offsets.log_start_offset <= start_offset <= log_end_offset:

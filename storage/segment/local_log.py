@@ -227,7 +227,7 @@ class LocalLog:
             LogClosed: The log is closed, deleted or offline.
         """
         if self.is_closed:
-            raise LogClosed(str(self.tp))
+            raise LogClosed(f"the log of {self.tp} is closed")
 
     def cache_position(self, offset: int, segment: LogSegment, position: int) -> None:
         """Cache the location of the first batch that ends at or above `offset`.
