@@ -20,6 +20,7 @@ FAULTS = find_plugins("faults", Fault)
 CHECKS = find_plugins("checks", Check)
 
 DEFAULT_DURATION_S = 90.0
+DEFAULT_SESSION_TIMEOUT_MS = 6_000
 MEAN_FAULT_INTERVALS_S = (4.0, 6.0, 8.0)
 SEQUENTIAL_PROBABILITY = 0.25
 END_TIMEOUT_S = 300.0
@@ -85,6 +86,11 @@ class Scenario:
     @property
     def is_ending(self) -> bool:
         return self._ending.done()
+
+    @property
+    def session_timeout_s(self) -> float:
+        """The time after which a cluster fences a broker that sends no heartbeats."""
+        return int(self.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS)) / 1000
 
     async def sleep(self, duration_s: float) -> None:
         """Sleep, but for at most a second once the scenario is ending."""

@@ -50,7 +50,6 @@ TRANSACTIONAL = 0x10
 SHARD_COUNT = 3
 """Keys that differ in their last digit have consecutive hashes, so this many reach all shards of a coordinator."""
 
-DEFAULT_SESSION_TIMEOUT_MS = 6_000
 RECOVERY_SESSIONS = 2
 """One to fence a failed broker, and one for reconnecting to PostgreSQL, which restarts that measurement."""
 SLACK_S = 8.0
@@ -191,9 +190,9 @@ class Liveness(Check):
     name = "liveness"
 
     async def set_up(self) -> None:
-        properties, self._prober = self.scenario.properties, Prober(self.simulation, self.name)
-        timeout_ms = int(properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
-        self._recovery_s = SLACK_S + (RECOVERY_SESSIONS * timeout_ms / 1000 if self.simulation.is_cluster else 0)
+        self._prober = Prober(self.simulation, self.name)
+        failover_s = RECOVERY_SESSIONS * self.scenario.session_timeout_s
+        self._recovery_s = SLACK_S + (failover_s if self.simulation.is_cluster else 0)
         self._round_lock = asyncio.Lock()
         self.allowances: list[Allowance] = []
         await self._prober.client.create_topic(TOPIC, max(SHARD_COUNT, len(self.simulation.nodes)))

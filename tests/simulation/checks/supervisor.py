@@ -45,10 +45,10 @@ class Supervisor(Check):
         self._checked_count = len(events)
 
     def _is_fatal_disk_error(self, event: Event) -> bool:
-        """Return whether a task has failed with an injected I/O error, without a traceback, and stopped its broker."""
+        """Return whether a task has failed without a traceback, because of an I/O error that stopped its broker."""
         return (
             event.text.startswith("task failed")
-            and event.text.endswith(os.strerror(errno.EIO))
+            and event.text.endswith((os.strerror(errno.EIO), " is closed"))
             and "\n" not in event.text
             and any(
                 node.name == event.source

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 
-from tests.simulation.checks.liveness import DEFAULT_SESSION_TIMEOUT_MS
 from tests.simulation.faults.services import Route, add_reverse_links, raise_links
 from tests.simulation.plugins import Fault
 from tests.simulation.runtime.database import Relay
@@ -43,10 +42,9 @@ class Failover(Fault):
             await asyncio.sleep(rng.uniform(0, 2))
             host = await self._wait_for_response_during_commit() or rng.choice(hosts)
         isolate = rng.choice((self._silence, self._block_heartbeats))
-        timeout_ms = int(self.scenario.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS))
         self.scenario.liveness.allow_recovery(self)
         with self.impair([host]), isolate(host, [Route(host, server) for server in simulation.database.hosts]):
-            await asyncio.sleep(timeout_ms / 1000 + rng.uniform(1, 7))
+            await asyncio.sleep(self.scenario.session_timeout_s + rng.uniform(1, 7))
         self.record(f"{host} repaired")
         self._is_active = False
         return True

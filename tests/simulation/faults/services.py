@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import ClassVar, NamedTuple
 
 from tests.simulation.plugins import Fault, Service
@@ -113,6 +114,7 @@ class ServiceFault(Fault):
         """Silence established connections for good, as a firewall or proxy does that has lost its state."""
         for sock in self._choose_sockets(routes):
             sock.is_silenced = True
+            sock.on_first_loss = partial(self.scenario.liveness.allow_recovery, self)  # an idle caller cannot notice
 
     async def stall_connections(self, routes: Sequence[Route]) -> None:
         """Hold up established connections, so that a request is applied after its caller has repeated it."""

@@ -18,7 +18,7 @@ from odradek import _platform
 from odradek.broker.network import prefetch
 from odradek.storage.env.fs import Buffer, DiskSpace
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
-from tests.simulation.runtime.kernel import Kernel, Process, WaitQueue
+from tests.simulation.runtime.kernel import Kernel, Process, WaitQueue, build_os_error
 from tests.support.sim.crash_fs import CrashFS, Directory, Entry, Inode
 
 BLOCK_BYTES = 4096
@@ -83,7 +83,7 @@ class Disk:
         if self.hang_count:
             self._waiters.wait_until(lambda: not self.hang_count)
         if operation in self.failing_operations:
-            raise _build_error(errno.EIO)
+            raise build_os_error(errno.EIO)
 
     def sync(self, entry: Entry, path: str) -> None:
         """Make the changes durable that precede this call."""
@@ -105,7 +105,7 @@ class Disk:
 
     def ensure_free(self, size: int) -> None:
         if size > self.free_bytes:
-            raise _build_error(errno.ENOSPC)
+            raise build_os_error(errno.ENOSPC)
 
     def set_allocation(self, inode: Inode, size: int) -> None:
         size += -size % BLOCK_BYTES
@@ -196,7 +196,7 @@ class SimulatedFile(PosixFile):
             os.pwrite(self.fd, fitting, position)
             disk.record(self._inode, "write", position, fitting)
         if len(fitting) < len(data):
-            raise _build_error(errno.ENOSPC)
+            raise build_os_error(errno.ENOSPC)
 
     def truncate(self, size: int) -> None:
         self._disk.begin_change("truncate", self.path)
@@ -210,7 +210,7 @@ class SimulatedFile(PosixFile):
 
     def sync(self) -> None:
         if self.fd < 0:
-            raise _build_error(errno.EBADF)
+            raise build_os_error(errno.EBADF)
         self._run_sync(lambda _: self._disk.sync(self._inode, self.path), self.fd, self.path)
 
     def _close_now(self) -> None:
@@ -258,7 +258,7 @@ class SimulatedFileSystem(PosixFileSystem):
         disk = self._get_disk(path)
         disk.begin_read()
         if (entry := disk.files.find(path)) is None:
-            raise _build_error(errno.ENOENT, path)
+            raise build_os_error(errno.ENOENT, path)
         return entry
 
     exists = _read_metadata("exists")
@@ -317,7 +317,7 @@ class SimulatedFileSystem(PosixFileSystem):
         disk = self._begin_change("rename", source)
         replaced = disk.files.find(target)
         if isinstance(replaced, Directory) and replaced.current:
-            raise _build_error(errno.ENOTEMPTY, source)
+            raise build_os_error(errno.ENOTEMPTY, source)
         disk.files.rename(source, target)
         disk.release(replaced)
 
@@ -359,7 +359,7 @@ class SimulatedFileSystem(PosixFileSystem):
         self.open(path, create=True).close()
         disk = self._get_disk(path)
         if disk.lock_owner is not None and disk.lock_owner.is_alive:
-            raise _build_error(errno.EAGAIN)
+            raise build_os_error(errno.EAGAIN)
         disk.lock_owner = self._process
         return _FileLock(disk)
 
@@ -378,7 +378,7 @@ def replace_page_cache_calls() -> None:
 
     def read_nowait(fd: int, buffer: bytearray, position: int) -> int:
         if fd not in _descriptors:
-            raise _build_error(errno.EBADF)
+            raise build_os_error(errno.EBADF)
         disk, inode, _ = _descriptors[fd]
         if not disk.is_cached(inode):
             raise BlockingIOError
@@ -386,12 +386,8 @@ def replace_page_cache_calls() -> None:
 
     def load(fd: int, position: int, size: int) -> None:
         if fd not in _descriptors:
-            raise _build_error(errno.EBADF)
+            raise build_os_error(errno.EBADF)
         disk, inode, _ = _descriptors[fd]
         disk.begin_read(inode)
 
     _platform._read_nowait, prefetch.load = read_nowait, load
-
-
-def _build_error(code: int, *path: str) -> OSError:
-    return OSError(code, os.strerror(code), *path)

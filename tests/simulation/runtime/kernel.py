@@ -10,6 +10,7 @@ import asyncio
 import heapq
 import itertools
 import math
+import os
 import random
 import sys
 from collections.abc import Callable
@@ -212,3 +213,7 @@ class WaitQueue:
         """Make the waiting threads check their conditions again."""
         for thread in self._threads:
             thread.wake()
+
+
+def build_os_error(code: int, *path: str) -> OSError:
+    return OSError(code, os.strerror(code), *path)

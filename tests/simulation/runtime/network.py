@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from odradek.broker.network.transport import PlaintextTransport, Sockets
-from tests.simulation.runtime.kernel import NS_PER_S, Kernel, Process
+from tests.simulation.runtime.kernel import NS_PER_S, Kernel, Process, build_os_error
 from tests.simulation.runtime.timeline import Timeline
 
 Address = tuple[str, int]
@@ -112,6 +112,7 @@ class Socket:
         on_change: Called when the socket may have become readable or writable.
         is_silenced: Whether all packets of the connection are dropped in both directions, as by a firewall that has
             forgotten it. Setting it on either end is sufficient.
+        on_first_loss: Called when a packet is dropped that is not a retransmission.
         is_accepted: Whether this is the server's end.
     """
 
@@ -125,6 +126,7 @@ class Socket:
         self.address: Address = (host or owner.host, 32_768 + self._fd % 28_000)
         self.peer: Socket
         self.on_change: Callable[[Socket], None] = lambda _: None
+        self.on_first_loss: Callable[[], object] = lambda: None
         self.is_silenced = False
         self.is_accepted = False
         self.is_closed = False
@@ -177,7 +179,7 @@ class Socket:
     def bind(self, address: Address) -> None:
         assert address[0] == self.address[0], f"{address[0]} is not an address of {self.address[0]}"
         if address in self._network.listeners:
-            raise _build_error(errno.EADDRINUSE)
+            raise build_os_error(errno.EADDRINUSE)
         self.address = address
 
     def listen(self, backlog: int = 0) -> None:
@@ -200,11 +202,11 @@ class Socket:
                 return
             if not network.is_reachable(source, destination) or not network.is_reachable(destination, source):
                 if attempt == MAX_SYN_RETRANSMISSIONS:
-                    return on_done(_build_error(errno.ETIMEDOUT))
+                    return on_done(build_os_error(errno.ETIMEDOUT))
                 delay_s = FIRST_SYN_RETRANSMISSION_S * 2**attempt
                 return self._kernel.call_later(delay_s, self.start_connecting, address, on_done, attempt + 1)
             if listener is None or network.links[source, destination].refusal_count:
-                return on_done(_build_error(errno.ECONNREFUSED))
+                return on_done(build_os_error(errno.ECONNREFUSED))
             self.peer = accepted = Socket(listener._owner)
             accepted.address, accepted.peer, accepted.is_accepted = address, self, True
             network.sockets[self] = network.sockets[accepted] = None
@@ -226,7 +228,7 @@ class Socket:
                 self.peer.on_change(self.peer)
             return data
         if self._error_code:
-            raise _build_error(self._error_code)
+            raise build_os_error(self._error_code)
         if self._has_eof:
             return b""
         raise BlockingIOError
@@ -238,7 +240,7 @@ class Socket:
 
     def send(self, data: Any, flags: int = 0) -> int:
         if self._error_code or self.is_closed:
-            raise _build_error(self._error_code or errno.EBADF)
+            raise build_os_error(self._error_code or errno.EBADF)
         if (free_bytes := self._get_free_bytes()) <= 0:
             raise BlockingIOError
         if packet := bytes(data[:free_bytes]):
@@ -293,6 +295,8 @@ class Socket:
         if not self._output:  # the connection has failed
             return
         if self.is_silenced or peer.is_silenced or not network.is_reachable(self.address[0], peer.address[0]):
+            if not self._retransmission_count:
+                self.on_first_loss()
             if self._retransmission_count == MAX_RETRANSMISSIONS:
                 return self._fail(errno.ETIMEDOUT)
             delay_s = min(MIN_RETRANSMISSION_S * 2**self._retransmission_count, MAX_RETRANSMISSION_S)
@@ -312,7 +316,3 @@ class Socket:
         peer.on_change(peer)
         for callback in network.on_delivery:
             callback(peer)
-
-
-def _build_error(code: int) -> OSError:
-    return OSError(code, os.strerror(code))

@@ -45,6 +45,7 @@ class CommittedOffsets:
         initial = Commit("", dict.fromkeys(range(partition_count), -1), 0, is_possible=True, applied_s=0)
         self._commits = {"": initial}
         self._latest = dict.fromkeys(initial.offsets, initial)  # of the applied commits, the one that was sent last
+        self._listed: set[int] = set()  # the partitions for which OffsetFetch has returned a commit
         self.highest = dict.fromkeys(initial.offsets, 0)
 
     def begin(self, member: str, offsets: Mapping[int, int], *, is_possible: bool) -> Commit:
@@ -73,7 +74,7 @@ class CommittedOffsets:
 
     async def fetch(self, connection: Connection, indexes: Sequence[int] | None, timeout_s: float) -> dict[int, int]:
         """Make one attempt to fetch and check committed offsets. None requests all of them."""
-        latest = dict(self._latest)
+        latest, listed = dict(self._latest), set(self._listed)
         topics = None if indexes is None else [{"name": self._name, "partition_indexes": indexes}]
         groups = [{"group_id": self._name, "member_epoch": -1, "topics": topics}]
         response = await connection.request(
@@ -86,6 +87,10 @@ class CommittedOffsets:
             what = f"OffsetFetch of {self._name} for partition {index}"
             if (row := rows.get(index)) is not None:
                 check_error(row.error_code, RETRIABLE_ERRORS, what)
+                if row.committed_offset >= 0:
+                    self._listed.add(index)
+            elif indexes is None and self._require_stable and index not in listed:
+                continue  # like Kafka, the broker omits a partition whose first commit still waits for its marker
             offsets[index], metadata = (-1, "") if row is None else (row.committed_offset, row.metadata)
             commit = self._commits.get(metadata)
             if commit is None or not commit.is_possible or commit.offsets.get(index) != offsets[index]:
