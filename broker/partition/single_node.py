@@ -56,7 +56,7 @@ class SingleNodeHosting:
         self._applied_delta: MetadataDelta | None = None  # applied by `prepare_update`, but not yet published
         # Partitions whose log could not be created or recovered yet, because the disks were full or stalled.
         self._postponed: dict[TopicPartition, PartitionDelta] = {}
-        # Those of them whose log is open and lacks only its topic id. It must not be recreated if its directory fails.
+        # The open logs of postponed partitions, which lack only a valid topic id and must not be created again.
         self._logs_without_topic_id: dict[TopicPartition, PartitionLog] = {}
         self._creation_lock = asyncio.Lock()  # keeps an image from being published while postponed logs are created
         self._has_image = False
@@ -176,7 +176,7 @@ class SingleNodeHosting:
         if log.is_closed:
             return
         try:
-            await run_io(partial(log.assign_topic_id, topic_id))
+            await run_io(partial(log.disk.run_unless_stalled, partial(log.assign_topic_id, topic_id), lambda _: None))
             self._logs_without_topic_id.pop(log.tp, None)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
@@ -225,7 +225,7 @@ class SingleNodeHosting:
             for entry in iter_partition_deltas(topic):
                 tp = entry.topic_partition
                 log = self._logs.logs.get(tp)
-                if self._node_id not in entry.image.replicas or (log is not None and log.topic_id is not None):
+                if self._node_id not in entry.image.replicas or (log is not None and log.topic_id == topic.topic_id):
                     continue
                 if not self._logs.is_recovery_postponed(tp) and not self._keep_offline_if_unavailable(entry):
                     self._open_log(entry, self._partitions.get_log_config(topic.name, image), is_new=False)
@@ -316,10 +316,10 @@ class SingleNodeHosting:
                 if not is_new:
                     self._logs.ensure_safe_to_recreate(tp, directory_id, topic_id)
                 log = self._logs.create(tp, topic_id, config, directory_id=directory_id)
-            elif log.topic_id is None:
-                log.assign_topic_id(topic_id)
-            elif log.topic_id != topic_id:
+            elif log.topic_id is not None and not is_same_topic_id(log.topic_id, topic_id):
                 raise InconsistentTopicId(log.path, topic_id, log.topic_id)
+            elif log.topic_id != topic_id:  # it is missing, or it is damaged and a full disk has prevented its repair
+                log.assign_topic_id(topic_id)
         except (StorageError, OSError) as failure:
             logger.error("partition offline partition=%s reason=%s", tp, failure)
             self._partitions.mark_offline(tp)

@@ -317,7 +317,7 @@ class LogManager:
         loader.drop_log_references()
 
     def _delete_duplicate_logs(self, loader: LogDirLoader) -> None:
-        """Rename them now, because a new log may be created at the same path before they are purged."""
+        """Rename unused duplicate logs now, because a new log may be created at the same path before the purge."""
         try:
             for duplicate in loader.duplicate_logs:
                 self._renamer.delete_unloaded_log(duplicate.tp, duplicate.path, loader.log_dir, 0)
