@@ -244,7 +244,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Like Kafka, a single node keeps the offsets of missing topics. Its metadata log may have been rolled back.
         """
         if self._shards_move:
-            self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
+            self._remove_share_topics(partition, lambda topic_id: topic_id not in self._image().topics_by_id)
             self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
 
     def get_group_config(self, group_id: str) -> PerGroupConfig:
@@ -618,9 +618,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     def on_topics_deleted(self, topic_ids: dict[str, bytes]) -> None:
         """Delete the offsets of deleted topics in every group, given their ids by name."""
+        deleted_ids = set(topic_ids.values())
         for partition in sorted(self._runtime.partitions()):
             self._submit_with_retries(partition, lambda shard: shard.delete_topic_offsets(topic_ids))
-            self._submit_with_retries(partition, GroupCoordinatorShard.remove_deleted_share_topics)
+            self._remove_share_topics(partition, deleted_ids.__contains__)
+
+    def _remove_share_topics(self, partition: int, is_deleted: Callable[[bytes], bool]) -> None:
+        self._submit_with_retries(partition, lambda shard: shard.remove_deleted_share_topics(is_deleted))
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""

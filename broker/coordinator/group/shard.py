@@ -248,9 +248,9 @@ class GroupCoordinatorShard:
             if isinstance(group, ConsumerGroup) and any(map(group.is_subscribed_to, topic_names)):
                 group.metadata_refresh_epoch = None
 
-    def remove_deleted_share_topics(self) -> CoordinatorResult[None]:
-        """Remove deleted topics from the share groups."""
-        return self.share_manager.remove_deleted_topics() if self.share_groups else CoordinatorResult(None)
+    def remove_deleted_share_topics(self, is_deleted: Callable[[bytes], bool]) -> CoordinatorResult[None]:
+        """Remove the topics whose id satisfies `is_deleted` from the share groups."""
+        return self.share_manager.remove_deleted_topics(is_deleted) if self.share_groups else CoordinatorResult(None)
 
     def measure_usage(self) -> Iterator[Usage]:
         """Yield parts of the estimated memory. The shard may change between two parts."""

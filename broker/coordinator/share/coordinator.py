@@ -161,11 +161,11 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         """Load and unload shards, and delete the state of deleted topics."""
         super().on_metadata_update(delta, image)
         if delta.deleted_topics and self._partition_count:
-            self._tasks.spawn("share-cleanup", self._delete_missing_partitions())
+            self._tasks.spawn("share-cleanup", self._delete_topics({topic.topic_id for topic in delta.deleted_topics}))
 
-    async def _delete_missing_partitions(self) -> None:
+    async def _delete_topics(self, topic_ids: set[bytes]) -> None:
         for partition in sorted(self._runtime.partitions()):
-            self._submit_with_retries(partition, methodcaller("delete_missing_partitions"))
+            self._submit_with_retries(partition, methodcaller("delete_topics", topic_ids.__contains__))
             await asyncio.sleep(0)  # the operation scans all of the shard's state
 
     def _new_shard(self, partition: int) -> ShareCoordinatorShard:
@@ -180,7 +180,9 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         # In a cluster, the metadata that made this broker the leader is later than any that an earlier coordinator
         # acted on. A single node keeps the state of missing topics, because its metadata log may have been rolled back.
         if self._shards_move:
-            self._submit_with_retries(partition, methodcaller("delete_missing_partitions"))
+            self._submit_with_retries(
+                partition, methodcaller("delete_topics", lambda topic_id: topic_id not in self._image().topics_by_id)
+            )
 
     def _find_log(self, key: SharePartitionKey) -> PartitionLog | None:
         topic = self._image().topics_by_id.get(key.topic_id)

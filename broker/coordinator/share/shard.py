@@ -231,9 +231,9 @@ class ShareCoordinatorShard:
         )
         return bulk_result(None, records)
 
-    def delete_missing_partitions(self) -> CoordinatorResult[None]:
-        """Delete the state of deleted topics."""
-        return bulk_result(None, (_tombstone(key) for key in list(self._entries) if not self._partition_exists(key)))
+    def delete_topics(self, is_deleted: Callable[[bytes], bool]) -> CoordinatorResult[None]:
+        """Delete the state of the topics whose id satisfies `is_deleted`."""
+        return bulk_result(None, (_tombstone(key) for key in list(self._entries) if is_deleted(key.topic_id)))
 
     def truncate_to_logs(self) -> CoordinatorResult[None]:
         """Discard the state of lost records without waiting for a leader's `read`, so that the lag is correct."""

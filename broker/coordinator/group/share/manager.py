@@ -310,12 +310,11 @@ class ShareGroupManager:
         self.get_group(group_id).validate_delete_group()
         return CoordinatorResult(None, share_records.group_tombstones(group_id))
 
-    def remove_deleted_topics(self) -> CoordinatorResult[None]:
-        """Remove the topics that no longer exist from all groups. The share coordinator deletes their state itself."""
-        topics = self._context.image().topics_by_id
+    def remove_deleted_topics(self, is_deleted: Callable[[bytes], bool]) -> CoordinatorResult[None]:
+        """Remove deleted topics from the groups that have them. The share coordinator deletes their state itself."""
         records = (
             self._state_record(group, group.state_partitions)
             for group in list(self._groups.values())
-            if not all(topic_id in topics for topic_id in group.state_partitions.topic_ids)
+            if any(map(is_deleted, group.state_partitions.topic_ids))
         )
         return bulk_result(None, records)

@@ -28,7 +28,7 @@ from odradek.broker.coordinator.share.state import (
     StateBatch,
     combine_batches,
 )
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ShareCoordinatorConfig
@@ -306,7 +306,10 @@ async def test_deleting_the_state_of_a_deleted_topic_is_retried(rig: Rig) -> Non
 
 async def test_a_single_node_keeps_the_state_of_a_topic_that_its_metadata_lacks(rig: Rig) -> None:
     records = rig.log.records()
-    Rig(rig.log, MetadataImage("c"))
+    restarted = Rig(rig.log, MetadataImage("c"))
+    await settle()
+    other = TopicImage("other", bytes(range(16)), ())
+    restarted.coordinator.on_metadata_update(MetadataDelta(deleted_topics=(other,)), restarted.image)
     await settle()
     assert rig.log.records() == records
 

@@ -255,6 +255,15 @@ async def test_group_is_flushed_after_initialization_and_before_deletion() -> No
     assert sum(rig.log.flushed_batch_counts.values()) == rig.log.batch_count()
 
 
+async def test_a_single_node_keeps_a_topic_that_its_metadata_lacks() -> None:
+    rig = await empty_group()
+    del rig.topics["t"]
+    rig = rig.restarted()
+    records = rig.log.records()
+    rig.delete_topic("u")
+    assert rig.log.records() == records
+
+
 async def test_deleted_topic_is_removed_from_the_group() -> None:
     rig = await empty_group()
     topic_id = rig.topics["t"].topic_id
