@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
+from odradek.storage.remote import read_index
 from tests.simulation.checks.liveness import Liveness
 from tests.simulation.plugins import Check, Fault, Plugin, Service, Workload, find_plugins
 from tests.simulation.runtime.kernel import Violation
@@ -131,7 +132,10 @@ class Scenario:
         simulation, rng, (size, dir_count, database_host_count) = self.simulation, self._rng, self.topology
         simulation.network.latency_s = rng.choice((0.00005, 0.0003, 0.002))
         simulation.network.window_bytes = rng.choice((4 << 10, 64 << 10, 4 << 20, 4 << 20))
-        simulation.store.latency_s = rng.choice((0.002, 0.02, 0.1))
+        constants = shrink_constants(simulation.create_rng("constants"))
+        # Each chunk takes one request, so tiny chunks and a slow store would limit downloads to 2 KB/s.
+        max_store_latency_s = 0.02 if read_index.CHUNK_BYTES < 1024 else 0.1
+        simulation.store.latency_s = min(rng.choice((0.002, 0.02, 0.1)), max_store_latency_s)
         simulation.max_work_delay_s = rng.choice((0, 0.002, 0.1))
         simulation.kernel.slow_step_probability = rng.choice((0, 0, 0.01))
         if size:
@@ -141,7 +145,7 @@ class Scenario:
         else:
             simulation.create_single_node(self.properties, dir_count=dir_count)
         self._record(f"{self.topology} is_sequential={self.is_sequential} settings={self.properties}")
-        self._record(f"constants={shrink_constants(simulation.create_rng('constants'))}")
+        self._record(f"constants={constants}")
         self._record(f"workloads={[each.name for each in self.workloads]} faults={[each.name for each in self.faults]}")
 
     async def _run_all(self, phase: str, steps: Iterable[Awaitable[None]]) -> None:

@@ -52,7 +52,7 @@ class Supervisor(Check):
             and "\n" not in event.text
             and any(
                 node.name == event.source
-                and (node.disk_fault_count or node.disk_fault_end_s >= event.time_s - EXIT_DELAY_S)
+                and any(disk.last_failure_s >= event.time_s - EXIT_DELAY_S for disk in node.disks)
                 and (not node.is_started or node.changed_s >= event.time_s)
                 for node in self.simulation.nodes
             )

@@ -7,6 +7,7 @@ duration of operations, modification times, free space, locks, the page cache, a
 from __future__ import annotations
 
 import errno
+import math
 import os
 import random
 import shutil
@@ -18,11 +19,12 @@ from odradek import _platform
 from odradek.broker.network import prefetch
 from odradek.storage.env.fs import Buffer, DiskSpace
 from odradek.storage.env.posix import PosixFile, PosixFileSystem
-from tests.simulation.runtime.kernel import Kernel, Process, WaitQueue, build_os_error
+from tests.simulation.runtime.kernel import NS_PER_S, Kernel, Process, WaitQueue, build_os_error
 from tests.support.sim.crash_fs import CrashFS, Directory, Entry, Inode
 
 BLOCK_BYTES = 4096
 MAX_CACHED_OPERATION_S = 20e-6
+DIRECTORY_GROWTH_PROBABILITY = 0.3
 MAX_PENDING_CHANGES = 1000
 """The kernel writes a file back once it has this many changes. This bounds the simulator's memory."""
 
@@ -39,6 +41,7 @@ class Disk:
         delay_s: While the disk is slow, the most that is added to an operation that is not served from memory.
         hang_count: While positive, changes and reads that miss the page cache wait. Call `notify` after lowering it.
         failing_operations: The names of the operations that fail with EIO.
+        last_failure_s: When an operation last failed with EIO.
         lock_owner: The process that has locked the directory.
         on_change: Called with the name and path of each operation that changes the disk, before it has any effect.
     """
@@ -55,6 +58,7 @@ class Disk:
         self.delay_s = 0.0
         self.hang_count = 0
         self.failing_operations: list[str] = []
+        self.last_failure_s = -math.inf
         self.lock_owner: Process | None = None
         self.on_change: list[Callable[[str, str], None]] = []
         self._kernel = kernel
@@ -83,6 +87,7 @@ class Disk:
         if self.hang_count:
             self._waiters.wait_until(lambda: not self.hang_count)
         if operation in self.failing_operations:
+            self.last_failure_s = self._kernel.now_ns / NS_PER_S
             raise build_os_error(errno.EIO)
 
     def sync(self, entry: Entry, path: str) -> None:
@@ -105,6 +110,11 @@ class Disk:
 
     def ensure_free(self, size: int) -> None:
         if size > self.free_bytes:
+            raise build_os_error(errno.ENOSPC)
+
+    def ensure_space_for_name(self) -> None:
+        """A new name needs a free block only if its directory has to grow."""
+        if not self.free_bytes and self._rng.random() < DIRECTORY_GROWTH_PROBABILITY:
             raise build_os_error(errno.ENOSPC)
 
     def set_allocation(self, inode: Inode, size: int) -> None:
@@ -318,6 +328,8 @@ class SimulatedFileSystem(PosixFileSystem):
         replaced = disk.files.find(target)
         if isinstance(replaced, Directory) and replaced.current:
             raise build_os_error(errno.ENOTEMPTY, source)
+        if replaced is None:
+            disk.ensure_space_for_name()
         disk.files.rename(source, target)
         disk.release(replaced)
 

@@ -112,7 +112,7 @@ class Socket:
         on_change: Called when the socket may have become readable or writable.
         is_silenced: Whether all packets of the connection are dropped in both directions, as by a firewall that has
             forgotten it. Setting it on either end is sufficient.
-        on_first_loss: Called when a packet is dropped that is not a retransmission.
+        on_first_loss: Called when a packet of an open socket is dropped that is not a retransmission.
         is_accepted: Whether this is the server's end.
     """
 
@@ -295,7 +295,7 @@ class Socket:
         if not self._output:  # the connection has failed
             return
         if self.is_silenced or peer.is_silenced or not network.is_reachable(self.address[0], peer.address[0]):
-            if not self._retransmission_count:
+            if not self._retransmission_count and not self.is_closed:
                 self.on_first_loss()
             if self._retransmission_count == MAX_RETRANSMISSIONS:
                 return self._fail(errno.ETIMEDOUT)

@@ -228,7 +228,8 @@ class GroupWorkload(CoordinatorWorkload):
         client = Client(self.simulation, f"{self.name} final reader")
 
         async def fetch_offsets() -> None:
-            await self._offsets.fetch(await client.coordinator(GROUP, self.name), None, REQUEST_TIMEOUT_S)
+            for indexes in (list(self._offsets.highest), None):  # only a named partition cannot be omitted
+                await self._offsets.fetch(await client.coordinator(GROUP, self.name), indexes, REQUEST_TIMEOUT_S)
 
         await client.retry(fetch_offsets)
         await self._verify_processing(await self._input.verify())
