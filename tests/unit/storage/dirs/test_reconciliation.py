@@ -3,15 +3,16 @@
 import errno
 import os
 import shutil
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.errors import DuplicateLog
+from odradek.storage.dirs.loader import LogFactory
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.errors import DiskFull, StorageFailure
+from odradek.storage.errors import DiskFull, NoSpaceForRecovery, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.segment.names import (
     CLEANER_CHECKPOINT,
@@ -164,6 +165,25 @@ def test_future_log_is_not_promoted_while_current_log_exists(manager_with_move, 
     reconcile(manager, assigned_dir=1)
     assert manager.dir_for_partition(TP).path == str(tmp_path / "a")
     assert manager.future_logs[TP].log_dir.path == str(tmp_path / "b")
+
+
+@pytest.mark.parametrize("cause", ["offline directory", "full disk"])
+def test_future_log_is_not_promoted_while_current_log_is_not_loaded(manager_with_move, start, tmp_path, cause):
+    load = LogFactory.load
+
+    def load_without_space(factory, log_to_load, *arguments):
+        if cause == "full disk" and not log_to_load.is_future:
+            raise NoSpaceForRecovery("no space", 1)
+        return load(factory, log_to_load, *arguments)
+
+    with patch.object(LogFactory, "load", load_without_space):
+        manager = start()
+    if cause == "offline directory":
+        manager.handle_log_dir_failure(manager.dirs[0], StorageFailure("failed"))
+    assert TP not in manager.logs
+    reconcile(manager, assigned_dir=1)
+    assert partition_dirs(tmp_path / "b") == ["-future"]
+    assert start().logs[TP].log_end_offset == 9
 
 
 def test_future_log_with_lost_topic_id_inherits_it(manager_with_move, start, tmp_path):
