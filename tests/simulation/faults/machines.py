@@ -92,6 +92,33 @@ class KillAtFileOperation(_Crash):
         node.process.kill()
 
 
+class KillAtStoreWrite(NodeFault):
+    """A broker dies in the middle of an upload or deletion, which the object store therefore does not apply."""
+
+    name = "kill-at-store-write"
+
+    async def apply(self, node: Node) -> None:
+        loop, callbacks = asyncio.get_running_loop(), self.simulation.store.on_write
+        is_reached, remaining_count = asyncio.Event(), self.rng.randint(1, 6)
+
+        def on_write(host: str) -> bool:
+            nonlocal remaining_count
+            remaining_count -= host == node.host
+            if is_discarded := host == node.host and remaining_count <= 0:
+                loop.call_soon_threadsafe(is_reached.set)
+            return is_discarded
+
+        callbacks.append(on_write)
+        timer = loop.call_later(CRASH_POINT_TIMEOUT_S, is_reached.set)
+        await is_reached.wait()
+        timer.cancel()
+        callbacks.remove(on_write)
+        node.process.kill()
+        if remaining_count <= 0:
+            self.count(f"{self.name} during a write")
+        await self.hold()
+
+
 class _LosesUnsyncedWrites(Fault):
     def draw_properties(self) -> dict[str, object]:
         """Return the setting with which docs/how-to/durability.md promises that a single node loses nothing."""

@@ -48,6 +48,7 @@ class Store:
         objects: The content and the modification time in milliseconds, by key.
         latency_s: The least time that it takes to process a request.
         write_statuses: By client host. Its writes fail with the last of these HTTP statuses, if there is one.
+        on_write: Called with the client host of each write. A callback that returns True discards the request.
     """
 
     def __init__(self, network: Network, now_ms: Callable[[], int]) -> None:
@@ -56,6 +57,7 @@ class Store:
         self.objects: dict[str, tuple[bytes, int]] = {}
         self.latency_s = 0.01
         self.write_statuses: defaultdict[str, list[int]] = defaultdict(list)
+        self.on_write: list[Callable[[str], bool]] = []
         self._requests: dict[bytes, _Request] = {}
         self._numbers = itertools.count()
         listener = SimulatedSockets(network, Process(network.kernel, "store"), STORE_HOST).create_listener()
@@ -92,6 +94,8 @@ class Store:
     def _apply(self, sock: Socket, packet: bytes) -> None:
         """Apply a request that has arrived, even if its connection has been closed since."""
         apply, is_write, outcome = self._requests.pop(packet)
+        if is_write and any(callback(sock.peer.address[0]) for callback in self.on_write):
+            return
         try:
             if is_write and (statuses := self.write_statuses[sock.peer.address[0]]):
                 error_class = StoreAccessDenied if statuses[-1] == 403 else _RetriableError

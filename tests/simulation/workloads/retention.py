@@ -53,10 +53,12 @@ class RetentionWorkload(Workload):
             await self.think(0.6)
 
     async def _delete(self) -> None:
-        client, mean_s = Client(self.simulation, "retention admin"), self.rng.choice((10, 40, 1_000))
+        client, mean_s = Client(self.simulation, "retention admin"), self.rng.choice((3, 10, 40, 1_000))
+        max_lag = self.rng.choice((3, 1_000))  # Kafka Streams deletes records as soon as it has processed them
         await self.think(mean_s)
         while not self.scenario.is_ending:
-            offset = self.rng.randint(self._requested_start_offset, self._ledger.acknowledged_count)
+            end_offset = self._ledger.acknowledged_count
+            offset = self.rng.randint(max(self._requested_start_offset, end_offset - max_lag), end_offset)
             self._requested_start_offset = offset
             if (start_offset := await self._ledger.delete_records(client, offset)) < offset:
                 raise Violation(f"DeleteRecords before {offset} reported the log start offset {start_offset}")
