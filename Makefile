@@ -177,7 +177,7 @@ soak: setup dev
 		seed=$$($(BIN)/python -c 'import random; print(random.getrandbits(31))'); \
 		echo "round $$round of $(ROUNDS): FULL=1 SEED=$$seed"; \
 		export SEED=$$seed; FULL=1 $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
-		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 || exit;) \
+		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 --require-rare-paths || exit;) \
 	done
 
 simulate: setup dev

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from odradek import _compiled
 from tests.simulation.batch import describe_difference, run_seeds
-from tests.simulation.rare_paths import RARE_PATHS, count_rare_paths
+from tests.simulation.rare_paths import REQUIRED_COUNTS, count_rare_paths
 from tests.simulation.runner import Result
 from tests.simulation.scenario import DEFAULT_DURATION_S, FAULTS, WORKLOADS, Options
 
@@ -117,9 +117,9 @@ def main() -> int:
             elif arguments.timeline:
                 save_timeline(result)
     print_summary(results, counts)
-    faults = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
-    unreached = [name for name in (*faults, *(RARE_PATHS if arguments.require_rare_paths else ())) if not counts[name]]
-    if unreached:
+    required = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
+    required += REQUIRED_COUNTS if arguments.require_rare_paths else ()
+    if unreached := [name for name in required if not counts[name]]:
         print(f"never reached: {', '.join(unreached)}")
     difference_count = check_determinism(results, options, arguments.jobs) if arguments.check_determinism else 0
     failed_seeds = sorted(result.seed for result in results if result.failure)

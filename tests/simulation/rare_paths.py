@@ -48,6 +48,8 @@ RARE_PATHS = (
     "static member replaced",
 )
 """Each is the beginning of a log event."""
+REQUIRED_COUNTS = (*RARE_PATHS, "liveness: served during a fault that lasted beyond its deadline")
+"""Without the last one, no broker would have had to serve during a fault."""
 
 
 def count_rare_paths(events: Iterable[Event]) -> Counter[str]:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.postgres import find_program
 
-CI_SEEDS = tuple(range(1, 11))
+CI_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
 SHARD_COUNT = 3
 
