@@ -101,7 +101,10 @@ class SingleNodeHosting:
         return assignments
 
     def startup_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
-        """Like `directory_assignments`, with LOST_DIR for each log that is too damaged to load, which gets no leader.
+        """Like `directory_assignments`, but including the logs that are not loaded.
+
+        A log that is too damaged to load gets LOST_DIR, and therefore no leader. A log that waits for disk space gets
+        its own directory, because an assignment to the destination of a move would mark an outdated copy as complete.
 
         Args:
             image: Used to skip logs of deleted or recreated topics.
@@ -109,13 +112,12 @@ class SingleNodeHosting:
         Returns:
             Directory id by partition.
         """
-        damaged = {
-            tp: LOST_DIR
+        unloaded = {
+            tp: LOST_DIR if log.needed_bytes is None else log_dir.directory_id
             for log_dir in self._logs.dirs
             for tp, log in log_dir.offline_logs.items()
-            if log.needed_bytes is None
         }
-        return damaged | self.directory_assignments(image)
+        return unloaded | self.directory_assignments(image)
 
     async def prepare_update(self, delta: MetadataDelta, image: MetadataImage, run_io: RunInExecutor) -> None:
         """Create the logs of new partitions in an executor, and apply a large change in steps.

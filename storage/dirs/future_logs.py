@@ -9,7 +9,7 @@ complete and flushed:
 
 A crash therefore leaves either both logs or only the future log, but never two logs with the partition's name. Before
 step 1 the caller must assign the partition to the destination in the metadata, so that startup promotes the future log
-if it finds no current log. If step 3 fails, `restore_retired_log` undoes step 1.
+if no current log can exist. If step 3 fails, `restore_retired_log` undoes step 1.
 """
 
 from __future__ import annotations

@@ -64,7 +64,8 @@ class LogDirSelector:
                 raise StorageFailure(log_dir.offline_logs[tp].reason)
         future_log = self._registry.future_logs.get(tp)
         if future_log is not None:
-            raise StorageFailure(f"only an incomplete future log exists for {tp}: {future_log.log.path}")
+            kind = "a complete" if future_log.log_dir.directory_id == directory_id else "an incomplete"
+            raise StorageFailure(f"only {kind} future log is available for {tp}: {future_log.log.path}")
         offline_paths = [log_dir.path for log_dir in self._registry.dirs if not log_dir.is_online]
         if offline_paths:
             raise StorageFailure(f"no log found for {tp}, and log directories are offline: {', '.join(offline_paths)}")

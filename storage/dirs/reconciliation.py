@@ -196,11 +196,10 @@ class LogReconciler:
 
         - The topic was deleted or recreated, or the current log is in the same directory: mark the future log as stray.
         - A current log exists: keep the future log, so that the move resumes.
+        - The metadata assigns the partition to another directory: keep the incomplete copy, but do not serve it.
         - A current log may exist, but is not loaded: keep the future log, but do not serve it. Promoting it would leave
           two current logs, which prevents the next startup.
-        - The metadata assigns the partition to the future log's directory: the copy is complete, so make it the current
-          log.
-        - Otherwise the copy may be incomplete: keep it, but do not serve it.
+        - Otherwise the copy is complete, so make it the current log.
         """
         registry = self._registry
         self._delete_unloadable_future_logs()
@@ -219,12 +218,12 @@ class LogReconciler:
         for tp, future_log in list(registry.future_logs.items()):
             if tp in registry.logs:
                 self._prepare_to_resume_move(future_log)
+            elif future_log.log_dir.directory_id != get_directory_id(tp):
+                logger.error("only an incomplete future log exists partition=%s dir=%s", tp, future_log.log.path)
             elif any(not log_dir.is_online or tp in log_dir.offline_logs for log_dir in registry.dirs):
                 logger.error("future log waits for its source partition=%s dir=%s", tp, future_log.log.path)
-            elif future_log.log_dir.directory_id == get_directory_id(tp):
-                self._promote(future_log)
             else:
-                logger.error("only an incomplete future log exists partition=%s dir=%s", tp, future_log.log.path)
+                self._promote(future_log)
 
     def _delete_unloadable_future_logs(self) -> None:
         """Abandon the moves whose copy cannot be loaded, unless the current log is missing or damaged too."""

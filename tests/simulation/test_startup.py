@@ -1,4 +1,4 @@
-"""Startup of a single node whose log directories a power failure has left incomplete."""
+"""Startup of a single node whose disk is full after a crash."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.segment.names import PARTITION_METADATA
 from tests.simulation.checks.liveness import TOPIC, Prober, read_health
+from tests.simulation.faults.machines import crash_at_file_operation
 from tests.simulation.runner import Result
 from tests.simulation.runtime.disk import SimulatedFileSystem
 from tests.simulation.simulation import Simulation
@@ -52,5 +53,45 @@ def test_a_partition_that_startup_cannot_complete_waits_for_disk_space(
 
         await asyncio.wait_for(prober.client.retry(lambda: prober.write(node.id)), 15)
         assert read_partition_metadata(fs, path) == topic_id
+
+    simulate(scenario)
+
+
+def test_the_copy_of_a_move_is_not_trusted_after_its_source_has_waited_for_disk_space(
+    simulate: Callable[..., Result],
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_single_node({}, dir_count=2)
+        await simulation.start_nodes()
+        [node], prober = simulation.nodes, Prober(simulation, "prober")
+        await prober.client.create_topic(TOPIC, 2)
+        await prober.client.retry(lambda: prober.write(node.id))
+        destination, source = node.disks
+        [name] = [name for name in os.listdir(source.path) if name.startswith(TOPIC)]
+        index = int(name.removeprefix(f"{TOPIC}-"))
+
+        def get_assignment() -> bytes:
+            return node.broker._mode.controller.image.topics_by_name[TOPIC].partitions[index].directories[0]
+
+        await asyncio.sleep(2)  # the directories of new partitions are assigned in the background
+        source_id = get_assignment()
+        crash = asyncio.create_task(crash_at_file_operation(node, node.process.kill, f"{source.path}/{name} rename", 0))
+        dirs = [{"path": destination.path, "topics": [{"name": TOPIC, "partitions": [index]}]}]
+        await prober.request(node.id, "alter_replica_log_dirs", 2, dirs=dirs)
+        assert await crash
+        assert get_assignment() != source_id
+
+        source.foreign_bytes = source.capacity_bytes
+        await simulation.start_nodes()
+        assert any(
+            event.text.startswith(f"log waits for disk space partition={name}") for event in simulation.timeline.events
+        )
+        source.foreign_bytes = 0
+        await asyncio.wait_for(prober.client.retry(lambda: prober.write(node.id)), 15)
+        assert get_assignment() == source_id
+
+        node.process.kill()
+        await simulation.start_nodes()
+        await asyncio.wait_for(prober.client.retry(lambda: prober.write(node.id)), 15)
 
     simulate(scenario)

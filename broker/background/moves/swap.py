@@ -15,9 +15,9 @@ This replacement is called the swap (see docs/design/adr/0009-log-directory-swap
 7. Within a second, make that rename durable and write both directories' checkpoint files.
 
 A crash before step 5 leaves both logs, and the move resumes. A later crash leaves only the future log, which becomes
-the current log at startup. If the destination directory fails, steps 5 and 3 are rolled back. If the source directory
-fails after step 3, the partition goes offline and stays assigned to the destination. No data is lost, because both logs
-are complete.
+the current log at a startup with all directories online. If the destination directory fails, steps 5 and 3 are rolled
+back. If the source directory fails after step 3, the partition goes offline and stays assigned to the destination. No
+data is lost, because both logs are complete.
 """
 
 from __future__ import annotations

@@ -31,6 +31,7 @@ class ScheduledWorkload(Workload):
         self._ledger = Ledger(self.simulation, (TOPIC, 0))
         self._position = 0
         configs = {"delivery.mode": "scheduled", "retention.ms": -1, "internal.segment.bytes": 1_000}
+        configs["preallocate"] = self.rng.choice(("false", "true"))
         if self.rng.random() < 0.5:
             configs |= {"remote.storage.enable": "true", "local.retention.bytes": 1}
         await self._client.create_topic(TOPIC, 1, configs)
