@@ -221,7 +221,11 @@ def test_retention_and_log_creation_on_full_disk(harness: DiskFaultHarness) -> N
 
 
 def test_produce_is_rejected_below_free_space_reserve(harness: DiskFaultHarness) -> None:
-    harness.start({"odradek.log.dir.min.free.bytes": str(1 << 60), "offsets.topic.num.partitions": "2"})
+    harness.start({"offsets.topic.num.partitions": "2"})  # placement would avoid whichever disk is found full first
+    harness.broker.stop()
+    harness.broker.properties["odradek.log.dir.min.free.bytes"] = str(1 << 60)
+    harness.broker.start()
+    harness.connect()
     eventually(lambda: harness.metric("odradek_log_dir_full") == 2)
     assert {producer.send(harness.client) for producer in harness.producers.values()} == {KAFKA_STORAGE_ERROR}
     offsets.commit(harness.client, "group", TOPIC, 0)
@@ -318,6 +322,7 @@ def test_queued_roll_without_space_blocks_neither_reads_nor_deletion(harness: Di
     harness.disk.exhaust_inodes()
     harness.disk.thaw()
     eventually(lambda: harness.metric("odradek_log_dir_stalled") == 0)
+    eventually(lambda: client.fetch(TOPIC, 0, producer.partition).records)  # the queue may still be catching up
     producer.check(client)
 
     set_configs(client, "doomed", retention_ms="1")
