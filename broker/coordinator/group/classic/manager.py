@@ -502,6 +502,7 @@ class ClassicGroupManager:
             respond(SyncResult(ErrorCode.REBALANCE_IN_PROGRESS))
         elif group.state is ClassicGroupState.STABLE:
             self._rebalancer.mark_synced(group, member.member_id)
+            member.refresh_session()  # the client starts its own session timeout when it receives the response
             respond(build_sync_result(group, member))
         else:
             group.set_awaiting_sync(member, respond)

@@ -333,6 +333,15 @@ async def test_heartbeats_and_commits_refresh_the_session_also_during_a_rebalanc
     assert (await joining).leader != first.member_id
 
 
+async def test_repeated_sync_refreshes_the_session() -> None:
+    harness = GroupRig()
+    first = await join_and_sync(harness)
+    await harness.time.advance(9_000)
+    assert (await harness.call(sync_request(1, first.member_id), 3)).error_code == E.NONE
+    await harness.time.advance(9_000)
+    assert (await harness.call(heartbeat_request(1, first.member_id), 4)).error_code == E.NONE
+
+
 async def test_member_expires_exactly_at_session_timeout() -> None:
     harness = GroupRig()
     first = await join_and_sync(harness)
