@@ -221,5 +221,5 @@ def _log_failure_after_cancellation(executor_name: str, future: asyncio.Future[A
             "I/O failed after its task was cancelled executor=%s reason=%s",
             executor_name,
             failure,
-            exc_info=exc_info_if_unexpected(failure),
+            exc_info=None if isinstance(failure, OSError) else exc_info_if_unexpected(failure),
         )

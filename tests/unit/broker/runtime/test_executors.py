@@ -37,7 +37,7 @@ async def test_cancellation_waits_for_running_call() -> None:
     executors.close()
 
 
-@pytest.mark.parametrize("failure", [StorageFailure("no disk", "/data"), KeyError("a bug")])
+@pytest.mark.parametrize("failure", [StorageFailure("no disk", "/data"), OSError(5, "I/O error"), KeyError("a bug")])
 async def test_failure_after_cancellation_is_logged_once(failure: Exception, caplog: pytest.LogCaptureFixture) -> None:
     executors = Executors()
     started, release = threading.Event(), threading.Event()
@@ -62,7 +62,7 @@ async def test_failure_after_cancellation_is_logged_once(failure: Exception, cap
     assert unhandled == []
     [record] = caplog.records
     assert record.getMessage() == f"I/O failed after its task was cancelled executor=dir reason={failure}"
-    assert (record.exc_info is None) == isinstance(failure, StorageFailure)
+    assert (record.exc_info is None) == isinstance(failure, (StorageFailure, OSError))
 
 
 async def test_results_and_exceptions_propagate() -> None:
