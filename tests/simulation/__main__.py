@@ -21,6 +21,7 @@ from tests.simulation.scenario import DEFAULT_DURATION_S, FAULTS, WORKLOADS, Opt
 
 TIMELINE_DIRECTORY = Path("build/simulation")
 SHOWN_EVENT_COUNT = 15
+SHOWN_FAULT_COUNT = 8
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -57,8 +58,10 @@ def save_timeline(result: Result) -> Path:
 
 def report_failure(result: Result, options: Options) -> None:
     events = [event for event in result.events if event.level >= logging.INFO]
-    for event in events[-SHOWN_EVENT_COUNT:]:
-        print(str(event)[:300])
+    fault_names = {fault.name for fault in FAULTS}
+    faults = [event for event in events if event.source in fault_names]
+    for title, shown in (("last faults", faults[-SHOWN_FAULT_COUNT:]), ("last events", events[-SHOWN_EVENT_COUNT:])):
+        print(f"  {title}:", *(str(event)[:300] for event in shown), sep="\n")
     print(f"{result.failure}  timeline: {save_timeline(result)}")
     print(f"  replay: {format_replay_command(result.seed, options)}", flush=True)
 
@@ -116,6 +119,8 @@ def main() -> int:
                 report_failure(result, options)
             elif arguments.timeline:
                 save_timeline(result)
+            else:  # an earlier failure's timeline would be misleading
+                (TIMELINE_DIRECTORY / f"{result.seed}.log").unlink(missing_ok=True)
     print_summary(results, counts)
     required = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
     required += REQUIRED_COUNTS if arguments.require_rare_paths else ()

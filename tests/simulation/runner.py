@@ -166,11 +166,13 @@ class _Codecs(NamedTuple):
 def _run_in_child(simulate: Callable[[], Result | None], timeout_s: float) -> bytes:
     """Return the pickled result and codecs, or nothing if the child has crashed."""
     read_fd, write_fd = os.pipe()
+    sys.stdout.flush()  # or the child would repeat the buffered output
     if not (pid := os.fork()):
         try:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             faulthandler.dump_traceback_later(timeout_s, exit=True, file=2)
             data = pickle.dumps((simulate(), _Codecs.find()))
+            sys.stdout.flush()  # for `print` calls that were added to investigate a failure
             with open(write_fd, "wb") as pipe:
                 pipe.write(data)
         except BaseException:
