@@ -68,7 +68,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, client_id: str, node_id: int, simulation: Simulation) -> None:
         self._client_id = client_id
-        self._node_id = node_id
+        self.node_id = node_id
         self._simulation = simulation
         self._correlation_ids = itertools.count(1)
         self._responses: deque[asyncio.Future[bytes | None]] = deque()
@@ -118,7 +118,7 @@ class Connection(asyncio.Protocol):
             response_id, body = wire.decode_response(api, version, frame)
             assert response_id == correlation_id, (response_id, correlation_id)
             for callback in self._simulation.on_response:
-                callback(self._node_id, api)
+                callback(self.node_id, api)
             return body
 
         return receive()

@@ -88,12 +88,14 @@ class Fault(Plugin):
         weight: How often it is chosen, relative to the other kinds.
         interrupts: The services that may fail during the fault, and until its deadline. See `checks.liveness`.
         extra_recovery_s: How much longer than a failover they may take to resume after it has begun or ended.
+        extra_report_s: How much longer than that a broker may still report a problem.
         is_latent: Whether an idle broker does not notice the fault, so that this time may begin with any later probe.
     """
 
     weight: float = 1.0
     interrupts: Collection[Service] = tuple(Service)
     extra_recovery_s: float = 0.0
+    extra_report_s: float = 0.0
     is_latent: bool = False
 
     async def inject(self) -> bool:

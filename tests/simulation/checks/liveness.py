@@ -265,7 +265,11 @@ class Liveness(Check):
         deadlines_s = (
             started_s + SLACK_S,
             *(started_s + self._recovery_s + fault.extra_recovery_s for fault in faults if fault.is_latent),
-            *(each.deadline_s for each in self.allowances if service in each.fault.interrupts),
+            *(
+                each.deadline_s + (each.fault.extra_report_s if service is Service.HEALTH else 0)
+                for each in self.allowances
+                if service in each.fault.interrupts
+            ),
             # A fault that holds a broker may crash it or start it at any time.
             *(node.changed_s + self._recovery_s for node in self.simulation.nodes if node.is_held),
         )

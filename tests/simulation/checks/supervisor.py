@@ -7,6 +7,7 @@ import errno
 import math
 import os
 
+from tests.simulation.node import Node
 from tests.simulation.plugins import Check
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.runtime.timeline import Event
@@ -45,27 +46,35 @@ class Supervisor(Check):
         self._checked_count = len(events)
 
     def _is_fatal_disk_error(self, event: Event) -> bool:
-        """Return whether a task has failed without a traceback, because of an I/O error that stopped its broker."""
-        return (
-            event.text.startswith("task failed")
-            and event.text.endswith((os.strerror(errno.EIO), " is closed"))
-            and "\n" not in event.text
-            and any(
-                node.name == event.source
-                and any(disk.last_failure_s >= event.time_s - EXIT_DELAY_S for disk in node.disks)
-                and (not node.is_started or node.changed_s >= event.time_s)
-                for node in self.simulation.nodes
-            )
+        """Return whether a task has failed without a traceback, because of a disk fault that stopped its broker."""
+        node = next((node for node in self.simulation.nodes if node.name == event.source), None)
+        if node is None or "task failed" not in event.text or "\n" in event.text:
+            return False
+        if node.is_started and node.changed_s < event.time_s:
+            return False
+        since_s = event.time_s - EXIT_DELAY_S
+        if event.text.endswith(" is closed") and self._has_stalled_shutdown(node, since_s):
+            return True
+        has_failed = any(disk.last_failure_s >= since_s for disk in node.disks)
+        return has_failed and event.text.endswith((os.strerror(errno.EIO), " is closed"))
+
+    def _has_stalled_shutdown(self, node: Node, since_s: float) -> bool:
+        """Return whether a broker has given up on a directory whose disk was slow, which it does at shutdown."""
+        return any(disk.last_delay_s >= since_s for disk in node.disks) and any(
+            text.startswith("log directory offline") and text.endswith("is not responding.")
+            for text in self._list_logs(node, since_s)
         )
+
+    def _list_logs(self, node: Node, since_s: float) -> list[str]:
+        events = self.simulation.timeline.events
+        return [each.text for each in events if each.source == node.name and each.time_s >= since_s]
 
     def _check_exit(self, end: Event) -> None:
         """Accept only the causes that the guides to disk failures and to the lifecycle document."""
         node = next(node for node in self.simulation.nodes if node.name == end.source)
         since_s = end.time_s - EXIT_DELAY_S
-        recent = [
-            each.text for each in self.simulation.timeline.events if each.source == node.name and each.time_s >= since_s
-        ]
-        if node.disk_fault_count or node.disk_fault_end_s >= since_s:
+        recent = self._list_logs(node, since_s)
+        if node.disk_fault_count or node.disk_fault_end_s >= since_s or self._has_stalled_shutdown(node, since_s):
             self.count("exit because of a disk fault")
         elif self._last_fault_s >= since_s and any(text.startswith("shutdown timed out") for text in recent):
             self.count("exit because a fault delayed shutdown")

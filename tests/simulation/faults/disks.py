@@ -83,6 +83,11 @@ class FullDisk(DiskFault):
     name = "full-disk"
 
     @property
+    def extra_report_s(self) -> float:
+        """A single node reports a failed copy to the remote tier until the retry, after up to 30 s and 20% jitter."""
+        return 0.0 if self.simulation.is_cluster else 36.0
+
+    @property
     def extra_recovery_s(self) -> float:
         """A cluster member exits after 35 s, or after 65 s if it has the lowest node id."""
         return 65.0 if self.simulation.is_cluster else 0.0

@@ -42,6 +42,7 @@ class Disk:
         hang_count: While positive, changes and reads that miss the page cache wait. Call `notify` after lowering it.
         failing_operations: The names of the operations that fail with EIO.
         last_failure_s: When an operation last failed with EIO.
+        last_delay_s: When an operation last began while the disk was slow.
         lock_owner: The process that has locked the directory.
         on_change: Called with the name and path of each operation that changes the disk, before it has any effect.
     """
@@ -58,7 +59,7 @@ class Disk:
         self.delay_s = 0.0
         self.hang_count = 0
         self.failing_operations: list[str] = []
-        self.last_failure_s = -math.inf
+        self.last_failure_s = self.last_delay_s = -math.inf
         self.lock_owner: Process | None = None
         self.on_change: list[Callable[[str, str], None]] = []
         self._kernel = kernel
@@ -83,6 +84,8 @@ class Disk:
         self._wait(operation, mean_s + (self.delay_s and self.delay_s / 2 * self._rng.random() ** 4))
 
     def _wait(self, operation: str, mean_s: float) -> None:
+        if self.delay_s:
+            self.last_delay_s = self._kernel.now_ns / NS_PER_S
         self._kernel.sleep(2 * mean_s * self._rng.random())
         if self.hang_count:
             self._waiters.wait_until(lambda: not self.hang_count)

@@ -51,7 +51,7 @@ class Session:
     epochs: Iterator[int] = field(default_factory=itertools.count)
     deliveries: list[Delivery] = field(default_factory=list)
     alive_s: float = 0.0
-    leadership: Hashable = None
+    leadership: tuple[object, int] = (None, -1)
 
 
 @dataclass
@@ -173,6 +173,7 @@ class ShareWorkload(Workload):
         try:
             await self._update_leadership(session)
             while not self._is_drained:
+                leadership = session.leadership
                 deliveries = await self._acquire(session)
                 await self._process()
                 if self.rng.random() < 0.02:
@@ -180,6 +181,7 @@ class ShareWorkload(Workload):
                 if deliveries := [each for each in deliveries if self.rng.random() < 0.97]:
                     await self._acknowledge(session, deliveries)
                     await self._probe_stored_state(client, deliveries)
+                    await self._discard_stale_confirmations(session, deliveries, leadership)
         finally:
             session.connection.close()
             for delivery in session.deliveries:  # the broker may have noticed the disconnection first
@@ -265,6 +267,20 @@ class ShareWorkload(Workload):
         is_early = code and self.simulation.now_s < first.requested_s + MIN_LOCK_DURATION_S
         if is_early and await self._update_leadership(session) and self._histories[first.offset].has_one_leader:
             raise Violation(f"a lock was lost before its timeout, and without a change of the leader: {deliveries}")
+
+    async def _discard_stale_confirmations(
+        self, session: Session, deliveries: list[Delivery], leadership: tuple[object, int]
+    ) -> None:
+        """Forget the confirmations of a broker that has lost and regained the partition since `leadership`.
+
+        Like Kafka, it confirms and ignores the acknowledgement of a record that another leader has completed.
+        """
+        await self._update_leadership(session)
+        broker = self.simulation.nodes[session.connection.node_id - 1].broker
+        if session.leadership != leadership and session.leadership[0] is broker:
+            self.count("share: confirmation after a leader change")
+            for delivery in deliveries:
+                delivery.confirmed_s = math.inf
 
     async def verify(self) -> None:
         for offset, history in enumerate(self._histories):
