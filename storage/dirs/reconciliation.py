@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.checkpoints.first_flushes import was_never_written
-from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_partition_metadata
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs
 from odradek.storage.dirs.future_logs import FutureLogManager
 from odradek.storage.dirs.loader import LogDirLoader, LogToLoad
@@ -135,29 +137,43 @@ def resolve_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> N
     Raises:
         DuplicateLog: Any other duplicate exists.
     """
-    seen: dict[tuple[TopicPartition, bool], tuple[LogDirLoader, LogToLoad]] = {}
+    groups: dict[tuple[TopicPartition, bool], list[tuple[LogDirLoader, LogToLoad]]] = {}
     for loader in loaders:
-        for log_to_load in tuple(loader.logs_to_load) if loader.failure is None else ():
-            first_loader, first_log = seen.setdefault((log_to_load.tp, log_to_load.is_future), (loader, log_to_load))
-            if first_log is log_to_load:
-                continue
-            topic_id, first_topic_id = _read_topic_id(fs, log_to_load.path), _read_topic_id(fs, first_log.path)
-            if topic_id is not None and first_topic_id is not None and topic_id != first_topic_id:
-                continue
-            if was_never_written(fs, log_to_load.path):
-                loader.discard_duplicate(log_to_load)
-            elif was_never_written(fs, first_log.path):
-                first_loader.discard_duplicate(first_log)
-                seen[log_to_load.tp, log_to_load.is_future] = loader, log_to_load
-            else:
-                raise DuplicateLog(log_to_load.tp, first_log.path, log_to_load.path)
+        for log in loader.logs_to_load if loader.failure is None else ():
+            groups.setdefault((log.tp, log.is_future), []).append((loader, log))
+    for group in groups.values():
+        if len(group) > 1:
+            _resolve_duplicates([_read_duplicate(fs, loader, log) for loader, log in group])
 
 
-def _read_topic_id(fs: FileSystem, path: str) -> bytes | None:
-    try:
-        return read_partition_metadata(fs, path)
-    except CorruptCheckpoint:
-        return None  # opening the log reports it
+class _Duplicate(NamedTuple):
+    loader: LogDirLoader
+    log: LogToLoad
+    topic_id: bytes | None
+    is_unused: bool
+
+    def may_share_topic_with(self, other: _Duplicate) -> bool:
+        return self.topic_id is None or other.topic_id is None or is_same_topic_id(self.topic_id, other.topic_id)
+
+
+def _read_duplicate(fs: FileSystem, loader: LogDirLoader, log: LogToLoad) -> _Duplicate:
+    topic_id: bytes | None = None
+    with suppress(CorruptCheckpoint):  # opening the log reports it
+        topic_id = read_partition_metadata(fs, log.path)
+    return _Duplicate(loader, log, topic_id, was_never_written(fs, log.path))
+
+
+def _resolve_duplicates(duplicates: Sequence[_Duplicate]) -> None:
+    """Keep at most one log per topic ID, preferring those that were written to."""
+    kept: list[_Duplicate] = []
+    for duplicate in sorted(duplicates, key=lambda entry: entry.is_unused):
+        rivals = [other for other in kept if other.may_share_topic_with(duplicate)]
+        if not rivals:
+            kept.append(duplicate)
+        elif duplicate.is_unused:
+            duplicate.loader.discard_duplicate(duplicate.log)
+        else:
+            raise DuplicateLog(duplicate.log.tp, rivals[0].log.path, duplicate.log.path)
 
 
 class LogReconciler:

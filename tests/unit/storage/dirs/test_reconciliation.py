@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from itertools import permutations
 from unittest.mock import Mock, patch
 
 import pytest
@@ -218,6 +219,26 @@ def test_new_log_at_the_path_of_an_unused_duplicate_is_not_purged(start, tmp_pat
     append(manager.create(TP, TOPIC_ID, CONFIG, directory_id=manager.dirs[0].directory_id))
     purge_deleted_logs(manager, 1 << 60)
     assert start().logs[TP].log_end_offset == 1
+
+
+def create_duplicates(start, tmp_path, logs: dict[str, tuple[bytes, int]]) -> None:
+    """Create a log of TP with the given topic ID and number of batches in each named directory."""
+    for name, (topic_id, batch_count) in logs.items():
+        manager = start(names=name)
+        log = manager.create(TP, topic_id, CONFIG)
+        for _ in range(batch_count):
+            append(log)
+        manager.close()
+        (tmp_path / name / "meta.properties").unlink()  # each directory has received its own cluster ID
+
+
+@pytest.mark.parametrize("names", ["".join(names) for names in permutations("abc")])
+def test_unused_duplicate_never_replaces_records(start, tmp_path, names):
+    create_duplicates(start, tmp_path, {"a": (OTHER_ID, 1), "b": (TOPIC_ID, 2), "c": (TOPIC_ID, 0)})
+    manager = start(names=names)
+    reconcile(manager)
+    assert manager.logs[TP].log_end_offset == 2
+    assert [partition_dirs(tmp_path / name) for name in "abc"] == [["-stray"], ["t-0"], ["-delete"]]
 
 
 def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
