@@ -270,7 +270,7 @@ class LogManager:
     def resolve_duplicate_logs(self) -> None:
         """Check the discovered logs for duplicates, and mark those that were never written to for deletion.
 
-        Blocks on disk I/O if there are duplicates.
+        Blocks on disk I/O if there are duplicates. An I/O error is stored in the loader's `failure`.
 
         Raises:
             DuplicateLog: Two directories hold a log of the same partition, both logs have been written to, and their

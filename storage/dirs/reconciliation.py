@@ -18,7 +18,7 @@ from odradek.storage.checkpoints.first_flushes import was_never_written
 from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_partition_metadata
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs
 from odradek.storage.dirs.future_logs import FutureLogManager
-from odradek.storage.dirs.loader import LogDirLoader, LogToLoad
+from odradek.storage.dirs.loader import LogDirLoader, LogToLoad, to_storage_failure
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.placement import is_valid_directory_id
 from odradek.storage.dirs.registry import FutureLog, LogRegistry
@@ -133,6 +133,7 @@ def resolve_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> N
     - Logs with different topic IDs are all loaded. They occur if a topic was recreated while a directory was offline.
     - A duplicate that was never written to is marked for deletion. It occurs if a directory failed while the log was
       being created, and the log was then created in another directory.
+    - A log that cannot be read fails its loader. It may have records, so an unused duplicate does not replace it.
 
     Raises:
         DuplicateLog: Any other duplicate exists.
@@ -158,9 +159,15 @@ class _Duplicate(NamedTuple):
 
 def _read_duplicate(fs: FileSystem, loader: LogDirLoader, log: LogToLoad) -> _Duplicate:
     topic_id: bytes | None = None
-    with suppress(CorruptCheckpoint):  # opening the log reports it
-        topic_id = read_partition_metadata(fs, log.path)
-    return _Duplicate(loader, log, topic_id, was_never_written(fs, log.path))
+    is_unused = False
+    try:
+        with suppress(CorruptCheckpoint):  # opening the log reports it
+            topic_id = read_partition_metadata(fs, log.path)
+        is_unused = was_never_written(fs, log.path)
+    except OSError as error:
+        loader.failure = to_storage_failure("load", error, log.path)
+        loader.stop()
+    return _Duplicate(loader, log, topic_id, is_unused)
 
 
 def _resolve_duplicates(duplicates: Sequence[_Duplicate]) -> None:
@@ -173,7 +180,10 @@ def _resolve_duplicates(duplicates: Sequence[_Duplicate]) -> None:
         elif duplicate.is_unused:
             duplicate.loader.discard_duplicate(duplicate.log)
         else:
-            raise DuplicateLog(duplicate.log.tp, rivals[0].log.path, duplicate.log.path)
+            for other in rivals:
+                if other.loader.failure is None and duplicate.loader.failure is None:
+                    raise DuplicateLog(duplicate.log.tp, other.log.path, duplicate.log.path)
+            kept.append(duplicate)
 
 
 class LogReconciler:

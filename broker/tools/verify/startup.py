@@ -235,11 +235,12 @@ def open_log_dirs(fs: FileSystem, paths: Sequence[str], node_id: int) -> dict[st
             for loader in logs.begin_loading(lambda tp: NotImplemented):
                 loader.discover_logs()
                 loader.mark_in_use()
-                if loader.failure is not None:
-                    loader.log_dir.fail(loader.failure)
             logs.resolve_duplicate_logs()
         except StorageError as error:
             errors[None] = error
+        for loader in logs.loaders:
+            if loader.failure is not None:
+                loader.log_dir.fail(loader.failure)
     return errors | {log_dir.path: log_dir.failure for log_dir in logs.dirs if log_dir.failure is not None}
 
 

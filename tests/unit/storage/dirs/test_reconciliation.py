@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from odradek.config.views import LogConfig
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.loader import LogFactory
 from odradek.storage.dirs.manager import LogManager
@@ -239,6 +240,22 @@ def test_unused_duplicate_never_replaces_records(start, tmp_path, names):
     reconcile(manager)
     assert manager.logs[TP].log_end_offset == 2
     assert [partition_dirs(tmp_path / name) for name in "abc"] == [["-stray"], ["t-0"], ["-delete"]]
+
+
+@pytest.mark.parametrize("names", ["ab", "ba"])
+@pytest.mark.parametrize(("other_log", "is_served"), [((OTHER_ID, 1), True), ((TOPIC_ID, 0), False)])
+def test_unreadable_duplicate_fails_only_its_directory(start, tmp_path, names, other_log, is_served):
+    create_duplicates(start, tmp_path, {"a": (TOPIC_ID, 2), "b": other_log})
+
+    def read_unless_failed(fs, path):
+        if path == str(tmp_path / "a" / "t-0"):
+            raise OSError(errno.EIO, "failed")
+        return read_partition_metadata(fs, path)
+
+    with patch("odradek.storage.dirs.reconciliation.read_partition_metadata", read_unless_failed):
+        manager = start(names=names)
+    assert [log_dir.path for log_dir in manager.online_dirs()] == [str(tmp_path / "b")]
+    assert (TP in manager.logs) == is_served
 
 
 def reconcile_allowing_missing_topic_id(manager: LogManager) -> None:
