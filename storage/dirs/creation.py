@@ -18,6 +18,7 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata
 from odradek.storage.dirs.loader import LogDirLoader, LogFactory, LogToLoad
 from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.renames import LogDeletionQueue
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, InconsistentTopicId, StorageError, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files
@@ -58,6 +59,7 @@ class LogCreation:
         new_logs: Each log with the directories that may hold it.
         log_counts: The number of logs by directory path.
         has_log: Returns whether a partition has a current or future log. Called from `run`.
+        deleted_logs: Knows the names that deleted and stray logs still occupy.
     """
 
     def __init__(
@@ -68,12 +70,14 @@ class LogCreation:
         *,
         log_counts: Counter[str],
         has_log: Callable[[TopicPartition], bool],
+        deleted_logs: LogDeletionQueue,
     ) -> None:
         self._fs = fs
         self._log_factory = log_factory
         self._new_logs = new_logs
         self._log_counts = log_counts
         self._has_log = has_log
+        self._deleted_logs = deleted_logs
 
     def run(self) -> CreationResult:
         """Create each log in the eligible directory with the fewest logs. Blocking; may run in any thread.
@@ -110,13 +114,14 @@ class LogCreation:
         raise StorageFailure(f"no log directory available for {new_log.tp}") from cause
 
     def _create_in(self, log_dir: LogDir, new_log: NewLog) -> PartitionLog:
+        log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
+        self._deleted_logs.ensure_name_is_free(log_dir, new_log.tp)
         path = os.path.join(log_dir.path, partition_dir_name(new_log.tp))
         is_new_path = not self._fs.exists(path)
         if not is_new_path:
             self._check_topic_id(path, new_log.topic_id)
             self._check_exact_name(path)
         try:
-            log_dir.ensure_present()  # recreating a removed log directory would hide the data loss
             # After a crash, a deleted log's offsets would apply to this one.
             if log_dir.has_checkpointed_offset(new_log.tp):
                 log_dir.retain_checkpoint_entries(self._has_log)

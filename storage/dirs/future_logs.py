@@ -76,11 +76,16 @@ class FutureLogManager:
         create = partial(
             self._log_factory.create_future_log, path, tp, config, current_log.topic_id, current_log.log_start_offset
         )
-        run = partial(self._create, create, path, log_dir, self._unsynced_drops.get(tp))
+        run = partial(self._create, create, tp, path, log_dir, self._unsynced_drops.get(tp))
         return FutureLogCreation(current_log, log_dir, run)
 
     def _create(
-        self, create: Callable[[], PartitionLog], path: str, log_dir: LogDir, previous_dir: LogDir | None
+        self,
+        create: Callable[[], PartitionLog],
+        tp: TopicPartition,
+        path: str,
+        log_dir: LogDir,
+        previous_dir: LogDir | None,
     ) -> PartitionLog:
         # Fsync the rename of the last dropped future log, so that a power failure cannot leave two future logs.
         if previous_dir is not None and previous_dir.is_online:
@@ -88,6 +93,7 @@ class FutureLogManager:
             if self._renamer.deleted_logs.has_postponed_renames(previous_dir):
                 raise previous_dir.disk.unavailable_error()
         log_dir.ensure_present()
+        self._renamer.deleted_logs.ensure_name_is_free(log_dir, tp)
         try:
             return create()
         except StorageFailure:

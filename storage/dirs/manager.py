@@ -559,6 +559,7 @@ class LogManager:
             [(new_log, self._dir_selector.eligible_dirs(new_log.tp, new_log.directory_id)) for new_log in new_logs],
             log_counts=self._registry.log_counts() if len(self.dirs) > 1 else Counter(),
             has_log=lambda tp: tp in self.future_logs or tp in self.logs,
+            deleted_logs=self.deleted_logs,
         )
 
     def finish_creation(self, result: CreationResult) -> dict[TopicPartition, StorageError]:

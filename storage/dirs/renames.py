@@ -20,7 +20,13 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import DiskFull, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.segment.names import DELETE_DIR_SUFFIX, FUTURE_DIR_SUFFIX, STRAY_DIR_SUFFIX, suffixed_dir_name
+from odradek.storage.segment.names import (
+    DELETE_DIR_SUFFIX,
+    FUTURE_DIR_SUFFIX,
+    STRAY_DIR_SUFFIX,
+    partition_dir_name,
+    suffixed_dir_name,
+)
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -81,10 +87,13 @@ class LogPurge(NamedTuple):
                 self.fs.rename(path, target)
             except DiskFull:
                 continue
+            except FileNotFoundError:
+                pass  # the operator has removed it to free space
             except OSError as error:
                 raise to_storage_failure("rename", error, path) from error
             log_dir.sync()
-            renamed_paths.append(target)
+            if target.endswith(DELETE_DIR_SUFFIX):
+                renamed_paths.append(target)
             self.postponed_renames.remove((log_dir, path, target))
 
 
@@ -104,12 +113,21 @@ class LogDeletionQueue:
         self._postponed_renames: list[tuple[LogDir, str, str]] = []  # (log directory, path, target)
 
     def postpone_rename(self, log_dir: LogDir, path: str, target: str) -> None:
-        """Defer a rename to `-delete` that failed with ENOSPC. A later purge retries it and deletes the log."""
+        """Defer a rename to `-delete` or `-stray` that failed with ENOSPC. A later purge retries it."""
         self._postponed_renames.append((log_dir, path, target))
 
     def has_postponed_renames(self, log_dir: LogDir) -> bool:
-        """Return whether a deleted log in `log_dir` still has its old name."""
+        """Return whether a deleted or stray log in `log_dir` still has its old name."""
         return any(entry[0] is log_dir for entry in list(self._postponed_renames))
+
+    def ensure_name_is_free(self, log_dir: LogDir, tp: TopicPartition) -> None:
+        """Raise a transient StorageFailure if a deleted or stray log still has the partition's name. Thread-safe.
+
+        Call it after another operation on the directory, which waits for the queued deletions of an isolated disk.
+        """
+        path = os.path.join(log_dir.path, partition_dir_name(tp))
+        if any(entry[1] == path for entry in list(self._postponed_renames)):
+            raise log_dir.disk.unavailable_error()
 
     def schedule_directory_fsync(self, log_dir: LogDir) -> None:
         """Record a rename in `log_dir`, so that the next purge fsyncs the directory.
@@ -228,12 +246,22 @@ class LogRenamer:
         self.deleted_logs.schedule(monotonic_ms(self._clock) + delay_ms, log_dir, log.path)
 
     def mark_stray(self, log: PartitionLog, log_dir: LogDir) -> None:
-        """Close a log and rename it to `-stray`. A failure is logged instead of raised."""
-        logger.warning("renaming stray log partition=%s dir=%s", log.tp, log.path)
+        """Close a log and rename it to `-stray`, later if the disk is full. A failure is logged instead of raised."""
         log.close_without_flush()  # The log will not be served again, so it needs no flush.
+        self.mark_unloaded_log_stray(log.tp, log.path, log_dir)
+
+    def mark_unloaded_log_stray(self, tp: TopicPartition, path: str, log_dir: LogDir) -> None:
+        """Like `mark_stray`, for the directory of a log that is not open."""
+        logger.warning("renaming stray log partition=%s dir=%s", tp, path)
+        if not log_dir.is_online:
+            return
+        target = os.path.join(log_dir.path, self.unique_dir_name(tp, STRAY_DIR_SUFFIX))
         try:
-            if log_dir.is_online:
-                self.rename(log, log_dir, self.unique_dir_name(log.tp, STRAY_DIR_SUFFIX))
-                self.deleted_logs.schedule_directory_fsync(log_dir)
-        except StorageFailure as failure:
-            logger.error("cannot rename stray log partition=%s reason=%s", log.tp, failure)
+            self._fs.rename(path, target)
+            self.deleted_logs.schedule_directory_fsync(log_dir)
+        except OSError as error:
+            logger.error("cannot rename stray log partition=%s reason=%s", tp, error)
+            if isinstance(error, DiskFull):
+                self.deleted_logs.postpone_rename(log_dir, path, target)
+            else:
+                self._registry.handle_log_dir_failure(log_dir, to_storage_failure("rename", error, path))

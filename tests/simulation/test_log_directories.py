@@ -1,0 +1,101 @@
+"""A single node with several log directories, which hold the remains of a deleted topic with the same name."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+
+import pytest
+
+from odradek.protocol.errors import ErrorCode
+from tests.simulation.checks.liveness import TOPIC, Prober
+from tests.simulation.client import Retriable
+from tests.simulation.faults.machines import crash_at_file_operation
+from tests.simulation.runner import Result
+from tests.simulation.runtime import disk as disk_module
+from tests.simulation.simulation import Simulation
+
+NAME = f"{TOPIC}-0"
+
+
+@pytest.fixture(autouse=True)
+def fail_every_new_name_on_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_module, "DIRECTORY_GROWTH_PROBABILITY", 1)
+
+
+class Broker:
+    """Manages the only partition of TOPIC. Disk 0 holds the metadata log."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        simulation.create_single_node({"odradek.log.flush.on.append": "true"}, dir_count=3)
+        self.simulation, self.prober = simulation, Prober(simulation, "prober")
+        [self.node] = simulation.nodes
+        self.disks = self.node.disks
+
+    async def start(self) -> None:
+        self.prober.client.close()
+        await self.simulation.start_nodes()
+
+    async def stop(self) -> None:
+        self.node.terminate()
+        await self.node.wait_for_exit()
+
+    async def move(self, index: int) -> int:
+        dirs = [{"path": self.disks[index].path, "topics": [{"name": TOPIC, "partitions": [0]}]}]
+        response = await self.prober.request(self.node.id, "alter_replica_log_dirs", 2, dirs=dirs)
+        return int(response.results[0].partitions[0].error_code)
+
+    async def create(self, index: int) -> None:
+        await self.move(index)
+        await self.prober.client.create_topic(TOPIC, 1)
+
+    async def delete(self) -> None:
+        await self.prober.request(self.node.id, "delete_topics", 6, topics=[{"name": TOPIC}], timeout_ms=5000)
+
+    async def write(self) -> None:
+        await asyncio.wait_for(self.prober.client.retry(lambda: self.prober.write(self.node.id)), 15)
+
+    async def crash_during_deletion(self) -> None:
+        """Start the broker, and leave the log of a deleted topic on disk 1."""
+        await self.start()
+        await self.create(1)
+        await self.write()
+        marker = f"{self.disks[1].path}/{NAME} rename"
+        crash = asyncio.create_task(crash_at_file_operation(self.node, self.node.process.kill, marker, 0))
+        with pytest.raises(Retriable):
+            await self.delete()
+        assert await crash
+
+    def list_suffixes(self, index: int) -> list[str]:
+        """Return the last part of the names of the partition's directories, which is "0" for the current log."""
+        return sorted(name.rpartition("-")[2] for name in os.listdir(self.disks[index].path) if name.startswith(NAME))
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_stray_log_is_renamed_once_there_is_space(simulate: Callable[..., Result], is_moved: bool) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        disk = broker.disks[1]
+        await broker.start()
+        await broker.create(1)
+        await broker.write()
+        await broker.stop()
+        disk.failing_operations.append("create")
+        await broker.start()
+        await broker.delete()
+        await broker.stop()
+        disk.failing_operations.clear()
+
+        disk.foreign_bytes = disk.capacity_bytes
+        await broker.start()
+        await broker.create(2 if is_moved else 1)
+        assert broker.list_suffixes(1) == ["0"]
+        disk.foreign_bytes = 0
+        if is_moved:
+            await simulation.wait_until(lambda: broker.list_suffixes(1) == ["stray"], 15, "the rename is retried")
+            assert await broker.move(1) == ErrorCode.NONE
+        await simulation.wait_until(lambda: broker.list_suffixes(1) == ["0", "stray"], 15, "the name is reused")
+        await broker.write()
+
+    simulate(scenario)
