@@ -116,6 +116,7 @@ class SingleNodeHosting:
             tp: LOST_DIR if log.needed_bytes is None else log_dir.directory_id
             for log_dir in self._logs.dirs
             for tp, log in log_dir.offline_logs.items()
+            if self._may_be_in_metadata(image, tp, log.topic_id)
         }
         return unloaded | self.directory_assignments(image)
 
@@ -340,14 +341,14 @@ class SingleNodeHosting:
         """
 
         def is_in_metadata(tp: TopicPartition, topic_id: bytes | None) -> bool:
-            partition_image = image.partition(tp)
-            is_assigned = partition_image is not None and self._node_id in partition_image.replicas
+            is_assigned = self._may_be_in_metadata(image, tp, None)
             return is_assigned and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
 
         def assigned_directory(tp: TopicPartition) -> bytes | None:
             partition_image = image.partition(tp)
             return self._assigned_directory_id(partition_image) if partition_image is not None else None
 
+        self._logs.reconcile_offline_logs(partial(self._may_be_in_metadata, image))
         self._logs.resolve_topic_id_conflicts(is_in_metadata)
         for tp, log in tuple(self._logs.logs.items()):
             if not is_in_metadata(tp, log.topic_id) and not (
@@ -355,6 +356,13 @@ class SingleNodeHosting:
             ):
                 self._logs.mark_stray(tp)
         self._logs.reconcile_future_logs(is_in_metadata, assigned_directory)
+
+    def _may_be_in_metadata(self, image: MetadataImage, tp: TopicPartition, topic_id: bytes | None) -> bool:
+        """Return whether a log, whose topic id may be missing or damaged, can be a replica of this broker."""
+        partition_image = image.partition(tp)
+        if partition_image is None or self._node_id not in partition_image.replicas:
+            return False
+        return topic_id is None or is_same_topic_id(topic_id, image.topics_by_name[tp.topic].topic_id)
 
     def _restore_topic_id(self, log: PartitionLog, topic_id: bytes) -> bool:
         """Correct a damaged `partition.metadata`, or return False if the log belongs to another topic."""

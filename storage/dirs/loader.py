@@ -20,15 +20,23 @@ import logging
 import os.path
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, move_aside
 from odradek.storage.checkpoints.first_flushes import MissingLogs, select_lost_logs
-from odradek.storage.checkpoints.metadata_files import holds_log
+from odradek.storage.checkpoints.metadata_files import holds_log, read_partition_metadata
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptRecord, DiskFull, NoSpaceForRecovery, StorageError, StorageFailure
+from odradek.storage.errors import (
+    CorruptCheckpoint,
+    CorruptRecord,
+    DiskFull,
+    NoSpaceForRecovery,
+    StorageError,
+    StorageFailure,
+)
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
@@ -90,7 +98,7 @@ class LogDirCloser:
 class LogToLoad:
     """A log found in a log directory, and the result of loading it."""
 
-    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "log", "path", "tp")
+    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "log", "path", "topic_id", "tp")
 
     def __init__(self, path: str, tp: TopicPartition, *, is_future: bool) -> None:
         self.path = path
@@ -101,6 +109,7 @@ class LogToLoad:
         self.log: PartitionLog | None = None
         self.failure: StorageError | None = None
         self.corruption: CorruptRecord | None = None  # why the log stays offline, although its directory is usable
+        self.topic_id: bytes | None = None  # set with `corruption`, if it is readable
 
 
 OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
@@ -307,6 +316,8 @@ class LogDirLoader:
         if (reason := log_to_load.corruption) is not None:
             event = "waits for disk space" if isinstance(reason, NoSpaceForRecovery) else "is damaged and stays offline"
             logger.error("log %s partition=%s reason=%s", event, log_to_load.tp, reason)
+            with suppress(OSError, CorruptCheckpoint):
+                log_to_load.topic_id = read_partition_metadata(self._fs, log_to_load.path)
 
     def add_worker(self) -> LoadProgress:
         """Register a worker thread and return the progress tracker to pass to `run_worker`."""

@@ -60,6 +60,7 @@ class OfflineLog(NamedTuple):
     """Its offset in each checkpoint file, by file name."""
     needed_bytes: int | None = None
     """The free space with which loading is retried, or None if space would not help."""
+    topic_id: bytes | None = None
 
 
 class LogDir:

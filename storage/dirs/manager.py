@@ -329,7 +329,9 @@ class LogManager:
         entries = {name: file[tp] for name, file in zip(CHECKPOINT_FILES, files, strict=False) if tp in file}
         error = log_to_load.corruption
         needed = error.needed_bytes if isinstance(error, NoSpaceForRecovery) and not log_to_load.is_future else None
-        loader.log_dir.offline_logs[tp] = OfflineLog(log_to_load.path, str(error), entries, needed)
+        loader.log_dir.offline_logs[tp] = OfflineLog(
+            log_to_load.path, str(error), entries, needed, log_to_load.topic_id
+        )
 
     def is_recovery_postponed(self, tp: TopicPartition) -> bool:
         """Return whether a log waits for disk space to be recovered.
@@ -445,6 +447,18 @@ class LogManager:
             is_assigned_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
         """
         self._reconciler.resolve_topic_id_conflicts(is_assigned_replica)
+
+    def reconcile_offline_logs(self, is_assigned_replica: IsAssignedReplica) -> None:
+        """Mark the logs of deleted topics as stray if they are damaged or wait for disk space. Blocks on renames.
+
+        Args:
+            is_assigned_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.
+        """
+        for log_dir in self.dirs:
+            for tp, log in list(log_dir.offline_logs.items()):
+                if not is_assigned_replica(tp, log.topic_id):
+                    del log_dir.offline_logs[tp]
+                    self._renamer.mark_unloaded_log_stray(tp, log.path, log_dir)
 
     def reconcile_future_logs(
         self, is_assigned_replica: IsAssignedReplica, get_directory_id: DirectoryIdLookup

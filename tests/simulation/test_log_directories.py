@@ -14,6 +14,7 @@ from tests.simulation.client import Retriable
 from tests.simulation.faults.machines import crash_at_file_operation
 from tests.simulation.runner import Result
 from tests.simulation.runtime import disk as disk_module
+from tests.simulation.runtime.disk import SimulatedFileSystem
 from tests.simulation.simulation import Simulation
 
 NAME = f"{TOPIC}-0"
@@ -97,5 +98,26 @@ def test_a_stray_log_is_renamed_once_there_is_space(simulate: Callable[..., Resu
             assert await broker.move(1) == ErrorCode.NONE
         await simulation.wait_until(lambda: broker.list_suffixes(1) == ["0", "stray"], 15, "the name is reused")
         await broker.write()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("cause", ["full disk", "damage"])
+def test_an_unloaded_log_of_a_deleted_topic_is_stray(simulate: Callable[..., Result], cause: str) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        disk = broker.disks[1]
+        await broker.crash_during_deletion()
+        if cause == "full disk":
+            disk.foreign_bytes = disk.capacity_bytes
+        else:
+            SimulatedFileSystem(broker.disks, simulation.kernel.current.process).unlink(
+                f"{disk.path}/{NAME}/{0:020}.log"
+            )
+        await broker.start()
+        await broker.create(2)
+        await broker.write()
+        disk.foreign_bytes = 0
+        await simulation.wait_until(lambda: broker.list_suffixes(1) == ["stray"], 15, "the old log is renamed")
 
     simulate(scenario)
