@@ -221,6 +221,8 @@ class LogReconciler:
         The first matching rule applies to each future log:
 
         - The topic was deleted or recreated, or the current log is in the same directory: mark the future log as stray.
+        - It has neither a topic ID nor records, and no current log exists: mark it as stray. A power failure has lost
+          the ID before the copy began, so it may belong to a deleted topic.
         - A current log exists: keep the future log, so that the move resumes.
         - The metadata assigns the partition to another directory: keep the incomplete copy, but do not serve it.
         - A current log may exist, but is not loaded: keep the future log, but do not serve it. Promoting it would leave
@@ -235,6 +237,7 @@ class LogReconciler:
             if (
                 not is_assigned_replica(tp, future_log.log.topic_id)
                 or registry.dir_by_partition.get(tp) is future_log.log_dir
+                or (future_log.log.topic_id is None and not future_log.log.size_bytes and tp not in registry.logs)
             ):
                 if registry.future_logs.get(tp) is future_log:
                     del registry.future_logs[tp]

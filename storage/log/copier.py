@@ -154,6 +154,8 @@ class CopyStep:
 
     def _truncate_and_read(self) -> bytes:
         future_log = self._copier.future_log
+        if future_log.state.is_topic_id_unsynced:
+            future_log.flush()  # after a power failure, records without a topic ID could pass for a recreated topic's
         if self._truncate_fully and self.log_start_offset < self.local_log_start_offset:
             self._copier.restart_after_remote_tier(self)
         elif self._truncate_fully:

@@ -197,6 +197,29 @@ def test_future_log_with_lost_topic_id_inherits_it(manager_with_move, start, tmp
     assert start().future_logs[TP].log.topic_id == TOPIC_ID
 
 
+@pytest.mark.parametrize("assigned_dir", [0, 1])
+def test_lone_empty_future_log_without_topic_id_is_marked_stray(start, tmp_path, assigned_dir):
+    """A power failure has undone the deletion of a future log, and has lost its ID and the log of a recreated topic."""
+    manager = start()
+    append(manager.create(TP, OTHER_ID, CONFIG))
+    os.unlink(os.path.join(begin_move(manager, TP, str(tmp_path / "b")).log.path, "partition.metadata"))
+    manager.retire_current_log(TP)
+    manager = start()
+    directory_id = manager.dirs[assigned_dir].directory_id
+    manager.reconcile_future_logs(lambda tp, topic_id: topic_id in (None, TOPIC_ID), lambda tp: directory_id)
+    assert partition_dirs(tmp_path / "b") == ["-stray"]
+    manager.ensure_safe_to_recreate(TP, directory_id, TOPIC_ID)
+
+
+def test_future_log_has_a_durable_topic_id_before_it_has_records(start, tmp_path):
+    manager = start()
+    append(manager.create(TP, TOPIC_ID, CONFIG))
+    future = begin_move(manager, TP, str(tmp_path / "b"))
+    copy_all(manager.logs[TP], future)
+    assert (future.log.log_end_offset, future.log.recovery_point) == (1, 0)
+    assert not future.log.state.is_topic_id_unsynced
+
+
 def test_move_is_abandoned_if_its_topic_id_finds_no_space(manager_with_move, start, tmp_path, monkeypatch):
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     (tmp_path / "b" / name / "partition.metadata").unlink()
