@@ -23,6 +23,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
     DELETE_DIR_SUFFIX,
     FUTURE_DIR_SUFFIX,
+    PARTITION_METADATA,
     STRAY_DIR_SUFFIX,
     partition_dir_name,
     suffixed_dir_name,
@@ -56,10 +57,15 @@ class LogPurge(NamedTuple):
     def run(self) -> PurgeResult:
         """Remove the logs. Blocking; may run in any thread, but not concurrently for the same directory."""
         paths = list(self.paths)
+        renames = [entry for entry in list(self.postponed_renames) if entry[0] is self.log_dir]  # covered by step 1
         try:
             # 1. After a crash, an entry without its `-delete` directory would mark a recreated topic's log as lost.
-            self._remove_checkpoint_entries()
-            self._retry_renames(paths)
+            are_entries_removed = self._remove_checkpoint_entries()
+            for _, path, target in renames:
+                is_deleted = target.endswith(DELETE_DIR_SUFFIX)
+                may_remove = are_entries_removed and is_deleted and not path.endswith(FUTURE_DIR_SUFFIX)
+                if self._retry_rename(path, target, may_remove=may_remove) and is_deleted:
+                    paths.append(target)
             # 2. Without a durable rename, a crash could restore a partially removed log.
             if self.needs_sync and self.log_dir.is_online:
                 self.log_dir.sync()
@@ -74,27 +80,31 @@ class LogPurge(NamedTuple):
                 failures[path] = to_storage_failure("remove", error, path)
         return PurgeResult(True, list(failures), next(iter(failures.values()), None))
 
-    def _remove_checkpoint_entries(self) -> None:
+    def _remove_checkpoint_entries(self) -> bool:
         try:
             self.log_dir.retain_checkpoint_entries(self.has_log)
         except StorageFailure as failure:
             if not failure.is_transient:  # a full disk needs the purge
                 raise
+            return False
+        return True
 
-    def _retry_renames(self, renamed_paths: list[str]) -> None:
-        for log_dir, path, target in [entry for entry in list(self.postponed_renames) if entry[0] is self.log_dir]:
+    def _retry_rename(self, path: str, target: str, *, may_remove: bool) -> bool:
+        """Return whether `path` is gone. If `may_remove` is set, it is removed if the rename finds no space again."""
+        try:
             try:
                 self.fs.rename(path, target)
             except DiskFull:
-                continue
-            except FileNotFoundError:
-                pass  # the operator has removed it to free space
-            except OSError as error:
-                raise to_storage_failure("rename", error, path) from error
-            log_dir.sync()
-            if target.endswith(DELETE_DIR_SUFFIX):
-                renamed_paths.append(target)
-            self.postponed_renames.remove((log_dir, path, target))
+                if not may_remove:
+                    return False
+                remove_log_files(self.fs, path)
+        except FileNotFoundError:
+            pass  # the operator has removed it to free space
+        except OSError as error:
+            raise to_storage_failure("rename", error, path) from error
+        self.log_dir.sync()
+        self.postponed_renames.remove((self.log_dir, path, target))
+        return True
 
 
 class LogDeletionQueue:
@@ -214,7 +224,7 @@ class LogRenamer:
             self.schedule_deletion(log, log_dir, delay_ms)
 
     def _rename_for_deletion(self, log_dir: LogDir, path: str, target: str) -> None:
-        """Rename a partition directory. If that finds no space, remove the directory or postpone the rename."""
+        """Rename a partition directory. If that finds no space, postpone the rename and free the log's space."""
         queue = log_dir.disk.queue
         if queue is not None and queue.is_on_loop:
             queue.run(partial(self._rename_for_deletion, log_dir, path, target), path)
@@ -224,10 +234,10 @@ class LogRenamer:
         try:
             self._fs.rename(path, target)
         except DiskFull:
-            if path.endswith(FUTURE_DIR_SUFFIX):  # after a crash, its move would resume from a partly removed copy
-                self.deleted_logs.postpone_rename(log_dir, path, target)
-            else:  # the topic is no longer in the metadata, so startup would mark any remains as stray
-                remove_log_files(self._fs, path)
+            if not path.endswith(FUTURE_DIR_SUFFIX):  # after a crash, its move would resume from a partly removed copy
+                # After a crash, the topic ID shows that the remains and the checkpoint entries are not a new topic's.
+                remove_log_files(self._fs, path, keep=PARTITION_METADATA)
+            self.deleted_logs.postpone_rename(log_dir, path, target)
 
     def delete_unloaded_log(self, tp: TopicPartition, path: str, log_dir: LogDir, delay_ms: int) -> None:
         """Like `delete`, for the directory of a log that is not open."""

@@ -74,22 +74,24 @@ def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
             raise StorageFailure(f"cannot unlink {path}: {error}", path) from error
 
 
-def remove_log_files(fs: FileSystem, path: str) -> None:
+def remove_log_files(fs: FileSystem, path: str, *, keep: str | None = None) -> None:
     """Remove a partition directory's files and quarantine, and the directory unless it has other subdirectories.
 
     Args:
         fs: The file system that holds the log.
         path: The partition directory.
+        keep: The name of a file to keep, together with the directory.
 
     Raises:
         OSError: Listing the directory or unlinking a file failed. A failure to remove the directory is only logged.
     """
     for entry in fs.list_dir(path):
-        if not entry.is_dir:
+        if not entry.is_dir and entry.name != keep:
             fs.unlink(os.path.join(path, entry.name))
         elif entry.name == QUARANTINE_DIR:
             remove_log_files(fs, os.path.join(path, entry.name))
     try:
-        fs.remove_dir(path)
+        if keep is None:
+            fs.remove_dir(path)
     except OSError as error:
         logger.warning("cannot remove directory of deleted log path=%s reason=%s", path, error)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.log.deletion_queue import remove_log_files
 from tests.simulation.checks.liveness import TOPIC, Prober
 from tests.simulation.client import Retriable
 from tests.simulation.faults.machines import crash_at_file_operation
@@ -119,5 +120,33 @@ def test_an_unloaded_log_of_a_deleted_topic_is_stray(simulate: Callable[..., Res
         await broker.write()
         disk.foreign_bytes = 0
         await simulation.wait_until(lambda: broker.list_suffixes(1) == ["stray"], 15, "the old log is renamed")
+
+    simulate(scenario)
+
+
+def test_the_offsets_of_a_log_deleted_from_a_full_disk_do_not_apply_to_a_new_topic(
+    simulate: Callable[..., Result],
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        disk = broker.disks[1]
+        await broker.start()
+        await broker.create(1)
+        await broker.write()
+        await broker.stop()  # writes the checkpoints
+        await broker.start()
+        disk.capacity_bytes, capacity_bytes = 0, disk.capacity_bytes
+        await broker.delete()
+        await broker.create(2)
+        broker.node.process.kill()
+        disk.capacity_bytes = capacity_bytes
+        fs, path = (
+            SimulatedFileSystem(broker.disks, simulation.kernel.current.process),
+            f"{broker.disks[2].path}/{NAME}",
+        )
+        remove_log_files(fs, path)  # as after a power failure, because the new log was never flushed
+
+        await broker.start()
+        await broker.write()
 
     simulate(scenario)

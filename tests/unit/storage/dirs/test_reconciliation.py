@@ -245,6 +245,22 @@ def test_new_log_at_the_path_of_an_unused_duplicate_is_not_purged(start, tmp_pat
     assert start().logs[TP].log_end_offset == 1
 
 
+@pytest.mark.parametrize(("remove", "remains"), [(LogManager.delete, []), (LogManager.mark_stray, ["-stray"])])
+def test_name_is_not_reused_until_a_rename_on_a_full_disk_succeeds(start, tmp_path, remove, remains):
+    manager = start()
+    append(manager.create(TP, OTHER_ID, CONFIG))
+    with patch.object(PosixFileSystem, "rename", side_effect=DiskFull(errno.ENOSPC, "full")):
+        remove(manager, TP)
+    manager.create(TP, TOPIC_ID, CONFIG)
+    with pytest.raises(StorageFailure) as caught:
+        begin_move(manager, TP, str(tmp_path / "a"))
+    assert caught.value.is_transient
+    purge_deleted_logs(manager, 1 << 60)
+    assert partition_dirs(tmp_path / "a") == remains
+    catch_up(manager, begin_move(manager, TP, str(tmp_path / "a")))
+    swap(manager, TP)
+
+
 def create_duplicates(start, tmp_path, logs: dict[str, tuple[bytes, int]]) -> None:
     """Create a log of TP with the given topic ID and number of batches in each named directory."""
     for name, (topic_id, batch_count) in logs.items():
