@@ -1,9 +1,9 @@
 """Opens the metadata log at startup, after checking its integrity.
 
 The check runs before log recovery, which would skip or truncate damage. Metadata records are flushed before they are
-acknowledged, so a crash can only tear unacknowledged records at the end of the log. Any other damage, or an empty log
-after the first quorum epoch, therefore means that committed metadata was lost. Continuing would drop topics and treat
-their logs as stray logs, so startup fails and an operator must intervene.
+acknowledged, so a crash can only tear the records after the last flush. Any other damage, or an empty log after the
+first quorum epoch, therefore means that committed metadata was lost. Continuing would drop topics and treat their logs
+as stray logs, so startup fails and an operator must intervene.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from odradek.config.builders import (
 )
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig
-from odradek.storage.checkpoints.flush_state import read_flushed_offset
+from odradek.storage.checkpoints.flush_state import FlushedOffset, read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import has_clean_shutdown, has_zookeeper_format
 from odradek.storage.dirs.errors import InconsistentDirs
 from odradek.storage.dirs.log_dir import LogDir
@@ -85,7 +85,8 @@ def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
         flushed_offset = recorded.offset
     end_offset = 0
     for name in segments:
-        end_offset = _verify_segment(fs, os.path.join(directory, name), is_last=name == segments[-1]) or end_offset
+        path = os.path.join(directory, name)
+        end_offset = _verify_segment(fs, path, recorded, is_last=name == segments[-1]) or end_offset
     end_offset = max([end_offset, *(snapshot.end_offset for snapshot in list_snapshots(fs, directory))])
     if 0 < end_offset < flushed_offset:
         raise CorruptMetadata(
@@ -126,14 +127,17 @@ def _lost_log_error(directory: str, state: QuorumState) -> CorruptMetadata:
     )
 
 
-def _verify_segment(fs: FileSystem, path: str, *, is_last: bool) -> int:
+def _verify_segment(fs: FileSystem, path: str, flushed: FlushedOffset | None, *, is_last: bool) -> int:
     """Return the offset after the segment's last batch, or 0 if it has none."""
     base_offset, end_offset = int(os.path.basename(path).partition(".")[0]), 0
     with closing(LogFile(fs, path, fs.file_size(path))) as log:
         log.file = fs.open(path, writable=False)
         for item in iter_segment(log, base_offset):
             if isinstance(item, DamagedRange):
-                if is_last and item.end_position >= find_trailing_zeros(log) and is_torn_write(log, item):
+                # A power failure can keep a later batch of one flush and lose an earlier one.
+                is_unflushed = flushed is not None and (end_offset or base_offset) >= flushed.offset
+                is_tail = is_unflushed or item.end_position >= find_trailing_zeros(log)
+                if is_last and is_tail and is_torn_write(log, item):
                     break
                 detail = item.describe()
             elif item.base_offset != (end_offset or base_offset):

@@ -9,7 +9,9 @@ import pytest
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.loader import check_log_not_lost, verify_and_check_has_records
+from odradek.storage.checkpoints.flush_state import FlushedOffset, write_flushed_offset
 from odradek.storage.env.posix import PosixFileSystem
+from tests.support import batches
 from tests.unit.broker.conftest import Node
 
 FS = PosixFileSystem()
@@ -50,6 +52,25 @@ async def test_torn_tail_is_tolerated_unless_it_was_flushed(log_path: Path, tail
         verify_and_check_has_records(FS, str(log_path))
     (log_path / "flushed-offset").unlink()
     verify_and_check_has_records(FS, str(log_path))
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+async def test_hole_before_later_batches_is_tolerated_unless_it_was_flushed(
+    node: Node, log_path: Path, is_flushed: bool
+) -> None:
+    data = segment(log_path).read_bytes()
+    *kept, lost, last = batches.parse(data)
+    segment(log_path).write_bytes(b"".join(batch.raw for batch in kept) + bytes(len(lost.raw)) + last.raw)
+    write_flushed_offset(FS, str(log_path), FlushedOffset((lost if is_flushed else kept[-1]).next_offset))
+    if is_flushed:
+        with pytest.raises(CorruptMetadata, match="before committed records"):
+            verify_and_check_has_records(FS, str(log_path))
+    else:
+        assert verify_and_check_has_records(FS, str(log_path))
+        controller = await node.start()
+        assert list(controller.image.topics_by_name) == ["a"]
+        await controller.close()
+        assert verify_and_check_has_records(FS, str(log_path))
 
 
 @pytest.mark.parametrize("tail", [b"\x01" * 10, b"\x01" * 100], ids=len)
