@@ -100,6 +100,14 @@ class SingleNodeHosting:
         assignments.update((tp, log_dir.directory_id) for tp, log_dir in self._partitions.failed_dirs.items())
         return assignments
 
+    def unload_unused_duplicates(self, image: MetadataImage) -> None:
+        """Keep an empty log from replacing one in an offline directory. Call it before `startup_assignments`.
+
+        Args:
+            image: Supplies the directory of each partition.
+        """
+        self._logs.unload_unused_duplicates(partial(self._find_assigned_directory_id, image))
+
     def startup_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
         """Like `directory_assignments`, but including the logs that are not loaded.
 
@@ -344,10 +352,6 @@ class SingleNodeHosting:
             is_assigned = self._may_be_in_metadata(image, tp, None)
             return is_assigned and topic_id in (None, image.topics_by_name[tp.topic].topic_id)
 
-        def assigned_directory(tp: TopicPartition) -> bytes | None:
-            partition_image = image.partition(tp)
-            return self._assigned_directory_id(partition_image) if partition_image is not None else None
-
         self._logs.reconcile_offline_logs(partial(self._may_be_in_metadata, image))
         self._logs.resolve_topic_id_conflicts(is_in_metadata)
         for tp, log in tuple(self._logs.logs.items()):
@@ -355,7 +359,13 @@ class SingleNodeHosting:
                 is_in_metadata(tp, None) and self._restore_topic_id(log, image.topics_by_name[tp.topic].topic_id)
             ):
                 self._logs.mark_stray(tp)
-        self._logs.reconcile_future_logs(is_in_metadata, assigned_directory)
+        self._logs.reconcile_future_logs(is_in_metadata, partial(self._find_assigned_directory_id, image))
+
+    def _find_assigned_directory_id(self, image: MetadataImage, tp: TopicPartition) -> bytes | None:
+        partition_image = image.partition(tp)
+        if partition_image is None or self._node_id not in partition_image.replicas:
+            return None
+        return self._assigned_directory_id(partition_image)
 
     def _may_be_in_metadata(self, image: MetadataImage, tp: TopicPartition, topic_id: bytes | None) -> bool:
         """Return whether a log, whose topic id may be missing or damaged, can be a replica of this broker."""

@@ -212,6 +212,7 @@ class SingleNodeMode:
         prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_metadata_io)
         self.controller.subscribe(self._hosting.on_metadata_update, prepare_update)
         shared.subscribe(self._subscribe_services)
+        self._hosting.unload_unused_duplicates(self.controller.image)
         await self.controller.start(
             shared.build_registration(random_uuid(runtime.rng.random_bytes)),
             self._hosting.startup_assignments(self.controller.image),

@@ -448,6 +448,14 @@ class LogManager:
         """
         self._reconciler.resolve_topic_id_conflicts(is_assigned_replica)
 
+    def unload_unused_duplicates(self, get_directory_id: DirectoryIdLookup) -> None:
+        """Keep each empty log offline whose partition may have its records in an offline directory.
+
+        Args:
+            get_directory_id: Returns the directory ID that the metadata assigns to a partition.
+        """
+        self._reconciler.unload_unused_duplicates(get_directory_id)
+
     def reconcile_offline_logs(self, is_assigned_replica: IsAssignedReplica) -> None:
         """Mark the logs of deleted topics as stray if they are damaged or wait for disk space. Blocks on renames.
 

@@ -19,7 +19,7 @@ from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_pa
 from odradek.storage.dirs.errors import DuplicateLog, InconsistentDirs
 from odradek.storage.dirs.future_logs import FutureLogManager
 from odradek.storage.dirs.loader import LogDirLoader, LogToLoad, to_storage_failure
-from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.log_dir import LogDir, OfflineLog
 from odradek.storage.dirs.placement import is_valid_directory_id
 from odradek.storage.dirs.registry import FutureLog, LogRegistry
 from odradek.storage.dirs.renames import LogRenamer
@@ -195,6 +195,23 @@ class LogReconciler:
         self._registry = registry
         self._renamer = renamer
         self._future_log_manager = future_log_manager
+
+    def unload_unused_duplicates(self, get_directory_id: DirectoryIdLookup) -> None:
+        """Keep each empty log offline whose partition is assigned to a directory that may be one of the offline ones.
+
+        Such a log may remain from an abandoned creation. Serving it would hide the records and reuse their offsets.
+        """
+        registry = self._registry
+        online_ids = [log_dir.directory_id for log_dir in registry.online_dirs()]
+        for tp, log in list(registry.logs.items()) if len(online_ids) < len(registry.dirs) else []:
+            assigned_id = get_directory_id(tp)
+            if log.log_end_offset or not assigned_id or assigned_id in online_ids:
+                continue
+            if is_valid_directory_id(assigned_id) and (removed := registry.pop(tp)) is not None:
+                reason = f"{log.path} is empty, and {tp} is assigned to an unavailable directory"
+                logger.error("unused duplicate log stays offline partition=%s reason=%s", tp, reason)
+                log.close_without_flush()
+                removed[1].offline_logs[tp] = OfflineLog(log.path, reason, {}, None, log.topic_id)
 
     def resolve_topic_id_conflicts(self, is_assigned_replica: IsAssignedReplica) -> None:
         """Resolve partitions that have several logs with different topic IDs.

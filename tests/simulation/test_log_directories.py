@@ -1,4 +1,4 @@
-"""A single node with several log directories, which hold the remains of a deleted topic with the same name."""
+"""A single node with several log directories, which hold the remains of earlier logs with the same name."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.log.deletion_queue import remove_log_files
 from tests.simulation.checks.liveness import TOPIC, Prober
 from tests.simulation.client import Retriable
@@ -148,5 +149,34 @@ def test_the_offsets_of_a_log_deleted_from_a_full_disk_do_not_apply_to_a_new_top
 
         await broker.start()
         await broker.write()
+
+    simulate(scenario)
+
+
+def test_an_empty_duplicate_is_not_served_while_the_directory_of_the_log_is_offline(
+    simulate: Callable[..., Result],
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        await broker.start()
+        await broker.create(1)
+        await broker.write()
+        await broker.stop()
+        fs = SimulatedFileSystem(broker.disks, simulation.kernel.current.process)
+        path, duplicate = (f"{broker.disks[index].path}/{NAME}" for index in (1, 2))
+        fs.make_dirs(duplicate)  # as after a creation that was abandoned on a hung disk
+        write_partition_metadata(fs, duplicate, read_partition_metadata(fs, path))
+
+        broker.disks[1].failing_operations.append("create")
+        await broker.start()
+        with pytest.raises(Retriable):
+            await broker.prober.write(broker.node.id)
+        await broker.stop()
+
+        broker.disks[1].failing_operations.clear()
+        await broker.start()
+        await broker.write()
+        await simulation.wait_until(lambda: "0" not in broker.list_suffixes(2), 15, "the duplicate is deleted")
+        assert broker.list_suffixes(1) == ["0"]
 
     simulate(scenario)
