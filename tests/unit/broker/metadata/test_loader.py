@@ -59,8 +59,10 @@ async def test_hole_before_later_batches_is_tolerated_unless_it_was_flushed(
     node: Node, log_path: Path, is_flushed: bool
 ) -> None:
     data = segment(log_path).read_bytes()
-    *kept, lost, last = batches.parse(data)
-    segment(log_path).write_bytes(b"".join(batch.raw for batch in kept) + bytes(len(lost.raw)) + last.raw)
+    *kept, lost, next_to_last, last = batches.parse(data)
+    segment(log_path).write_bytes(
+        b"".join(batch.raw for batch in kept) + bytes(len(lost.raw)) + next_to_last.raw + last.raw
+    )
     write_flushed_offset(FS, str(log_path), FlushedOffset((lost if is_flushed else kept[-1]).next_offset))
     if is_flushed:
         with pytest.raises(CorruptMetadata, match="before committed records"):
@@ -68,7 +70,7 @@ async def test_hole_before_later_batches_is_tolerated_unless_it_was_flushed(
     else:
         assert verify_and_check_has_records(FS, str(log_path))
         controller = await node.start()
-        assert list(controller.image.topics_by_name) == ["a"]
+        assert list(controller.image.topics_by_name) == []
         await controller.close()
         assert verify_and_check_has_records(FS, str(log_path))
 
