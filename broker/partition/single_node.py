@@ -111,8 +111,9 @@ class SingleNodeHosting:
     def startup_assignments(self, image: MetadataImage) -> dict[TopicPartition, bytes]:
         """Like `directory_assignments`, but including the logs that are not loaded.
 
-        A log that is too damaged to load gets LOST_DIR, and therefore no leader. A log that waits for disk space gets
-        its own directory, because an assignment to the destination of a move would mark an outdated copy as complete.
+        A log that is too damaged to load, or is an unused duplicate, gets LOST_DIR, and therefore no leader. A log that
+        waits for disk space gets its own directory, because an assignment to the destination of a move would mark an
+        outdated copy as complete.
 
         Args:
             image: Used to skip logs of deleted or recreated topics.

@@ -24,7 +24,7 @@ from contextlib import suppress
 
 from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, move_aside
-from odradek.storage.checkpoints.first_flushes import MissingLogs, select_lost_logs
+from odradek.storage.checkpoints.first_flushes import MissingLogs, select_lost_logs, was_never_written
 from odradek.storage.checkpoints.metadata_files import holds_log, read_partition_metadata
 from odradek.storage.dirs.log_dir import DATA_LOGS, LogDir
 from odradek.storage.env.clock import Clock, Rng
@@ -98,7 +98,7 @@ class LogDirCloser:
 class LogToLoad:
     """A log found in a log directory, and the result of loading it."""
 
-    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "log", "path", "topic_id", "tp")
+    __slots__ = ("bytes_to_scan", "corruption", "failure", "is_future", "is_unused", "log", "path", "topic_id", "tp")
 
     def __init__(self, path: str, tp: TopicPartition, *, is_future: bool) -> None:
         self.path = path
@@ -110,6 +110,7 @@ class LogToLoad:
         self.failure: StorageError | None = None
         self.corruption: CorruptRecord | None = None  # why the log stays offline, although its directory is usable
         self.topic_id: bytes | None = None  # set with `corruption`, if it is readable
+        self.is_unused = False  # whether the log waits for disk space and was never written to
 
 
 OpenLog = Callable[[LogToLoad, "LogDirLoader", LoadProgress], PartitionLog]
@@ -317,6 +318,8 @@ class LogDirLoader:
             event = "waits for disk space" if isinstance(reason, NoSpaceForRecovery) else "is damaged and stays offline"
             logger.error("log %s partition=%s reason=%s", event, log_to_load.tp, reason)
             with suppress(OSError, CorruptCheckpoint):
+                if isinstance(reason, NoSpaceForRecovery):
+                    log_to_load.is_unused = was_never_written(self._fs, log_to_load.path)
                 log_to_load.topic_id = read_partition_metadata(self._fs, log_to_load.path)
 
     def add_worker(self) -> LoadProgress:

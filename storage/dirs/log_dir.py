@@ -61,6 +61,8 @@ class OfflineLog(NamedTuple):
     needed_bytes: int | None = None
     """The free space with which loading is retried, or None if space would not help."""
     topic_id: bytes | None = None
+    is_unused: bool = False
+    """Whether it only waits for disk space or for another directory, and was never written to."""
 
 
 class LogDir:

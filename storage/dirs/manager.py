@@ -330,7 +330,7 @@ class LogManager:
         error = log_to_load.corruption
         needed = error.needed_bytes if isinstance(error, NoSpaceForRecovery) and not log_to_load.is_future else None
         loader.log_dir.offline_logs[tp] = OfflineLog(
-            log_to_load.path, str(error), entries, needed, log_to_load.topic_id
+            log_to_load.path, str(error), entries, needed, log_to_load.topic_id, log_to_load.is_unused
         )
 
     def is_recovery_postponed(self, tp: TopicPartition) -> bool:

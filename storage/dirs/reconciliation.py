@@ -203,15 +203,28 @@ class LogReconciler:
         """
         registry = self._registry
         online_ids = [log_dir.directory_id for log_dir in registry.online_dirs()]
-        for tp, log in list(registry.logs.items()) if len(online_ids) < len(registry.dirs) else []:
+        if len(online_ids) == len(registry.dirs):
+            return
+
+        def is_assigned_elsewhere(tp: TopicPartition) -> bool:
             assigned_id = get_directory_id(tp)
-            if log.log_end_offset or not assigned_id or assigned_id in online_ids:
-                continue
-            if is_valid_directory_id(assigned_id) and (removed := registry.pop(tp)) is not None:
-                reason = f"{log.path} is empty, and {tp} is assigned to an unavailable directory"
-                logger.error("unused duplicate log stays offline partition=%s reason=%s", tp, reason)
+            return assigned_id is not None and is_valid_directory_id(assigned_id) and assigned_id not in online_ids
+
+        current_logs = [(tp, registry.dir_by_partition[tp], log) for tp, log in registry.logs.items()]
+        for tp, log_dir, log in [*current_logs, *registry.conflicting_logs]:
+            if not log.log_end_offset and is_assigned_elsewhere(tp):
+                if registry.logs.get(tp) is log:
+                    registry.pop(tp)
+                else:
+                    registry.conflicting_logs.remove((tp, log_dir, log))
                 log.close_without_flush()
-                removed[1].offline_logs[tp] = OfflineLog(log.path, reason, {}, None, log.topic_id)
+                log_dir.offline_logs[tp] = OfflineLog(log.path, "", {}, None, log.topic_id, is_unused=True)
+        for log_dir in registry.dirs:
+            for tp, offline_log in list(log_dir.offline_logs.items()):
+                if offline_log.is_unused and is_assigned_elsewhere(tp):
+                    reason = f"{offline_log.path} is empty, and {tp} is assigned to an unavailable directory"
+                    logger.error("unused duplicate log stays offline partition=%s reason=%s", tp, reason)
+                    log_dir.offline_logs[tp] = offline_log._replace(reason=reason, needed_bytes=None)
 
     def resolve_topic_id_conflicts(self, is_assigned_replica: IsAssignedReplica) -> None:
         """Resolve partitions that have several logs with different topic IDs.

@@ -6,6 +6,7 @@ directory is fsynced. For deleted and stray logs, the next LogPurge performs tha
 
 from __future__ import annotations
 
+import errno
 import logging
 import os.path
 from collections.abc import Callable, Sequence
@@ -137,7 +138,9 @@ class LogDeletionQueue:
         """
         path = os.path.join(log_dir.path, partition_dir_name(tp))
         if any(entry[1] == path for entry in list(self._postponed_renames)):
-            raise log_dir.disk.unavailable_error()
+            failure = StorageFailure(f"The rename of the old log {path} waits for disk space.", log_dir.path)
+            failure.__cause__ = DiskFull(errno.ENOSPC, "full")
+            raise failure
 
     def schedule_directory_fsync(self, log_dir: LogDir) -> None:
         """Record a rename in `log_dir`, so that the next purge fsyncs the directory.

@@ -153,8 +153,9 @@ def test_the_offsets_of_a_log_deleted_from_a_full_disk_do_not_apply_to_a_new_top
     simulate(scenario)
 
 
+@pytest.mark.parametrize("complication", [None, "full disk", "log of a deleted topic"])
 def test_an_empty_duplicate_is_not_served_while_the_directory_of_the_log_is_offline(
-    simulate: Callable[..., Result],
+    simulate: Callable[..., Result], complication: str | None
 ) -> None:
     async def scenario(simulation: Simulation) -> None:
         broker = Broker(simulation)
@@ -166,12 +167,19 @@ def test_an_empty_duplicate_is_not_served_while_the_directory_of_the_log_is_offl
         path, duplicate = (f"{broker.disks[index].path}/{NAME}" for index in (1, 2))
         fs.make_dirs(duplicate)  # as after a creation that was abandoned on a hung disk
         write_partition_metadata(fs, duplicate, read_partition_metadata(fs, path))
+        if complication == "full disk":
+            broker.disks[2].foreign_bytes = broker.disks[2].capacity_bytes
+        elif complication:
+            fs.make_dirs(old_path := f"{broker.disks[0].path}/{NAME}")
+            write_partition_metadata(fs, old_path, bytes(range(16)))
 
         broker.disks[1].failing_operations.append("create")
-        await broker.start()
-        with pytest.raises(Retriable):
-            await broker.prober.write(broker.node.id)
-        await broker.stop()
+        for _ in range(2):  # the first startup must not assign the partition to the duplicate
+            await broker.start()
+            broker.disks[2].foreign_bytes = 0
+            with pytest.raises(TimeoutError):
+                await broker.write()
+            await broker.stop()
 
         broker.disks[1].failing_operations.clear()
         await broker.start()
