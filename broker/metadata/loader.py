@@ -4,10 +4,14 @@ The check runs before log recovery, which would skip or truncate damage. Metadat
 acknowledged, so a crash can only tear the records after the last flush. Any other damage, or an empty log after the
 first quorum epoch, therefore means that committed metadata was lost. Continuing would drop topics and treat their logs
 as stray logs, so startup fails and an operator must intervene.
+
+After a power failure, the recorded end of the last flush may be too low. Committed records above it that read as zeros
+cannot be told apart from a torn write. Recovery then moves the rest of the log to its quarantine directory.
 """
 
 from __future__ import annotations
 
+import logging
 import os.path
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -54,6 +58,8 @@ from odradek.storage.segment.damage import (
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
+
+logger = logging.getLogger(__name__)
 
 _REMEDY = "restore the file or the directory from a backup, or run odradek repair"
 
@@ -136,8 +142,10 @@ def _verify_segment(fs: FileSystem, path: str, flushed: FlushedOffset | None, *,
             if isinstance(item, DamagedRange):
                 # A power failure can keep a later batch of one flush and lose an earlier one.
                 is_unflushed = flushed is not None and (end_offset or base_offset) >= flushed.offset
-                is_tail = is_unflushed or item.end_position >= find_trailing_zeros(log)
-                if is_last and is_tail and is_torn_write(log, item):
+                is_at_end = item.end_position >= find_trailing_zeros(log)
+                if is_last and (is_unflushed or is_at_end) and is_torn_write(log, item):
+                    if not is_at_end:
+                        logger.error("metadata after a torn write is discarded path=%s %s", path, item.describe())
                     break
                 detail = item.describe()
             elif item.base_offset != (end_offset or base_offset):
