@@ -6,6 +6,7 @@ import asyncio
 import errno
 import math
 import os
+from itertools import dropwhile
 
 from tests.simulation.node import Node
 from tests.simulation.plugins import Check
@@ -59,10 +60,12 @@ class Supervisor(Check):
         return has_failed and event.text.endswith((os.strerror(errno.EIO), " is closed"))
 
     def _has_stalled_shutdown(self, node: Node, since_s: float) -> bool:
-        """Return whether a broker has given up on a directory whose disk was slow, which it does at shutdown."""
+        """Return whether a broker has given up on a directory whose disk was slow, during a shutdown or restart."""
+        logs = dropwhile(
+            lambda text: not text.startswith(("stopping reason=SIGTERM", "restarting")), self._list_logs(node, since_s)
+        )
         return any(disk.last_delay_s >= since_s for disk in node.disks) and any(
-            text.startswith("log directory offline") and text.endswith("is not responding.")
-            for text in self._list_logs(node, since_s)
+            text.startswith("log directory offline") and text.endswith("is not responding.") for text in logs
         )
 
     def _list_logs(self, node: Node, since_s: float) -> list[str]:

@@ -85,7 +85,8 @@ class FullDisk(DiskFault):
     @property
     def extra_report_s(self) -> float:
         """A single node reports a failed copy to the remote tier until the retry, after up to 30 s and 20% jitter."""
-        return 0.0 if self.simulation.is_cluster else 36.0
+        events = self.simulation.timeline.events
+        return 36.0 if any(event.text.startswith("cannot copy segment") for event in events) else 0.0
 
     @property
     def extra_recovery_s(self) -> float:

@@ -280,7 +280,8 @@ class ShareWorkload(Workload):
         if session.leadership != leadership and session.leadership[0] is broker:
             self.count("share: confirmation after a leader change")
             for delivery in deliveries:
-                delivery.confirmed_s = math.inf
+                if len(self._histories[delivery.offset].deliveries) > 1:
+                    delivery.confirmed_s = math.inf
 
     async def verify(self) -> None:
         for offset, history in enumerate(self._histories):
