@@ -96,14 +96,21 @@ class LogDirReporter:
             delta: The committed metadata change.
             image: The metadata after the change.
         """
-        assignments = self._hosting.new_directory_assignments(delta)
-        if assignments:
-            self._tasks.spawn("assignments", self._report_assignments(assignments))
+        self.report_assignments(self._hosting.new_directory_assignments(delta))
         cordoned_may_have_changed = delta.features_changed or any(
             kind == BROKER_RESOURCE for kind, _ in delta.changed_configs
         )
         if cordoned_may_have_changed and supports_cordoned_dirs(image):
             self._tasks.spawn("cordoned", self._report_cordoned())
+
+    def report_assignments(self, assignments: DirectoryAssignments) -> None:
+        """Start recording the directories of new logs in the metadata.
+
+        Args:
+            assignments: Directory id by partition. It may be empty.
+        """
+        if assignments:
+            self._tasks.spawn("assignments", self._report_assignments(assignments))
 
     def on_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
         """Report a failed directory to the controller, or shut down if the failure is fatal.

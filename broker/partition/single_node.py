@@ -101,7 +101,7 @@ class SingleNodeHosting:
         return assignments
 
     def unload_unused_duplicates(self, image: MetadataImage) -> None:
-        """Keep an empty log from replacing one in an offline directory. Call it before `startup_assignments`.
+        """Keep an empty log from replacing one with records. Blocks; call it before `startup_assignments`.
 
         Args:
             image: Supplies the directory of each partition.
@@ -149,18 +149,27 @@ class SingleNodeHosting:
             if _is_large_update(delta, len(self._partitions)):
                 await collect(self._update_in_steps(delta, image))
 
-    async def create_postponed_logs(self, get_image: Callable[[], MetadataImage], run_io: RunInExecutor) -> None:
+    async def create_postponed_logs(
+        self, get_image: Callable[[], MetadataImage], run_io: RunInExecutor
+    ) -> dict[TopicPartition, bytes]:
         """Create or recover the logs that found no available disk, and bring their partitions online.
 
         Args:
             get_image: Returns the current image.
             run_io: Runs the disk I/O.
+
+        Returns:
+            The directory id of each of those logs that is now open, which the caller must report.
         """
+        assignments = {}
         async with self._creation_lock:
             entries = [entry for tp, entry in self._postponed.items() if self._partitions.is_offline(tp)]
             await self._create_logs(entries, get_image(), run_io)
             for tp in [tp for tp in self._postponed if tp in self._logs.logs and tp not in self._logs_without_topic_id]:
                 self._create_or_update_partition(self._postponed.pop(tp), get_image(), {}, is_new=True)
+                if (log_dir := self._logs.dir_for_partition(tp)) is not None:
+                    assignments[tp] = log_dir.directory_id
+        return assignments
 
     async def _create_logs(self, missing: list[PartitionDelta], image: MetadataImage, run_io: RunInExecutor) -> None:
         configs = {

@@ -152,10 +152,7 @@ class SingleNodeMode:
 
     def start_background(self) -> None:
         """See `BrokerMode`."""
-        create_logs = partial(
-            self._hosting.create_postponed_logs, self.controller.get_image, self.storage.run_metadata_io
-        )
-        self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, create_logs)
+        self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, self._create_postponed_logs)
         if self._remote is not None:
             self._remote.start()
 
@@ -212,7 +209,8 @@ class SingleNodeMode:
         prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_metadata_io)
         self.controller.subscribe(self._hosting.on_metadata_update, prepare_update)
         shared.subscribe(self._subscribe_services)
-        self._hosting.unload_unused_duplicates(self.controller.image)
+        unload_duplicates = partial(self._hosting.unload_unused_duplicates, self.controller.image)
+        await storage.stall_monitor.run_startup_step(unload_duplicates)
         await self.controller.start(
             shared.build_registration(random_uuid(runtime.rng.random_bytes)),
             self._hosting.startup_assignments(self.controller.image),
@@ -220,6 +218,10 @@ class SingleNodeMode:
         )
         storage.partitions.log_offline_partitions()
         storage.stall_monitor.start()
+
+    async def _create_postponed_logs(self) -> None:
+        assignments = await self._hosting.create_postponed_logs(self.controller.get_image, self.storage.run_metadata_io)
+        self._dir_reporter.report_assignments(assignments)
 
     async def _reconcile_logs(self, image: MetadataImage) -> None:
         """Do the disk I/O for the first image, before it is published."""

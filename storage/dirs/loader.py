@@ -318,9 +318,10 @@ class LogDirLoader:
             event = "waits for disk space" if isinstance(reason, NoSpaceForRecovery) else "is damaged and stays offline"
             logger.error("log %s partition=%s reason=%s", event, log_to_load.tp, reason)
             with suppress(OSError, CorruptCheckpoint):
-                if isinstance(reason, NoSpaceForRecovery):
-                    log_to_load.is_unused = was_never_written(self._fs, log_to_load.path)
                 log_to_load.topic_id = read_partition_metadata(self._fs, log_to_load.path)
+            if isinstance(reason, NoSpaceForRecovery) and not log_to_load.is_future:
+                with suppress(OSError):
+                    log_to_load.is_unused = was_never_written(self._fs, log_to_load.path)
 
     def add_worker(self) -> LoadProgress:
         """Register a worker thread and return the progress tracker to pass to `run_worker`."""

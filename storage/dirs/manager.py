@@ -342,7 +342,7 @@ class LogManager:
         return any((log := log_dir.offline_logs.get(tp)) and log.needed_bytes is not None for log_dir in self.dirs)
 
     def has_offline_log(self, tp: TopicPartition) -> bool:
-        """Return whether a partition has a log on disk that is damaged or waits for disk space."""
+        """Return whether a partition has a log on disk that is damaged, waits for space or is an unused duplicate."""
         return any(tp in log_dir.offline_logs for log_dir in self.dirs)
 
     def plan_recovery(self, tp: TopicPartition) -> list[PostponedRecovery]:
@@ -449,7 +449,7 @@ class LogManager:
         self._reconciler.resolve_topic_id_conflicts(is_assigned_replica)
 
     def unload_unused_duplicates(self, get_directory_id: DirectoryIdLookup) -> None:
-        """Keep each empty log offline whose partition may have its records in an offline directory.
+        """Unload each empty log whose partition may have records in another directory. Blocks on renames.
 
         Args:
             get_directory_id: Returns the directory ID that the metadata assigns to a partition.
@@ -457,7 +457,7 @@ class LogManager:
         self._reconciler.unload_unused_duplicates(get_directory_id)
 
     def reconcile_offline_logs(self, is_assigned_replica: IsAssignedReplica) -> None:
-        """Mark the logs of deleted topics as stray if they are damaged or wait for disk space. Blocks on renames.
+        """Mark the logs of deleted topics as stray if they are not loaded. Blocks on renames.
 
         Args:
             is_assigned_replica: Returns whether the metadata assigns a partition with that topic ID to this broker.

@@ -197,22 +197,29 @@ class LogReconciler:
         self._future_log_manager = future_log_manager
 
     def unload_unused_duplicates(self, get_directory_id: DirectoryIdLookup) -> None:
-        """Keep each empty log offline whose partition is assigned to a directory that may be one of the offline ones.
+        """Unload each empty log whose partition may have records elsewhere. Blocks on renames.
 
         Such a log may remain from an abandoned creation. Serving it would hide the records and reuse their offsets.
+
+        - If the assigned directory holds the complete copy of a move, the empty log is marked as stray.
+        - If the assigned directory may be one of the offline ones, the empty log stays offline.
         """
         registry = self._registry
         online_ids = [log_dir.directory_id for log_dir in registry.online_dirs()]
-        if len(online_ids) == len(registry.dirs):
-            return
 
-        def is_assigned_elsewhere(tp: TopicPartition) -> bool:
-            assigned_id = get_directory_id(tp)
+        def has_complete_copy(tp: TopicPartition) -> bool:
+            copy = registry.future_logs.get(tp)
+            return (
+                copy is not None and copy.log.log_end_offset > 0 and copy.log_dir.directory_id == get_directory_id(tp)
+            )
+
+        def is_assigned_to_offline_dir(tp: TopicPartition) -> bool:
+            assigned_id = get_directory_id(tp) if len(online_ids) < len(registry.dirs) else None
             return assigned_id is not None and is_valid_directory_id(assigned_id) and assigned_id not in online_ids
 
         current_logs = [(tp, registry.dir_by_partition[tp], log) for tp, log in registry.logs.items()]
         for tp, log_dir, log in [*current_logs, *registry.conflicting_logs]:
-            if not log.log_end_offset and is_assigned_elsewhere(tp):
+            if not log.log_end_offset and (has_complete_copy(tp) or is_assigned_to_offline_dir(tp)):
                 if registry.logs.get(tp) is log:
                     registry.pop(tp)
                 else:
@@ -221,9 +228,12 @@ class LogReconciler:
                 log_dir.offline_logs[tp] = OfflineLog(log.path, "", {}, None, log.topic_id, is_unused=True)
         for log_dir in registry.dirs:
             for tp, offline_log in list(log_dir.offline_logs.items()):
-                if offline_log.is_unused and is_assigned_elsewhere(tp):
+                if offline_log.is_unused and has_complete_copy(tp):
+                    del log_dir.offline_logs[tp]
+                    self._renamer.mark_unloaded_log_stray(tp, offline_log.path, log_dir)
+                elif offline_log.is_unused and is_assigned_to_offline_dir(tp):
                     reason = f"{offline_log.path} is empty, and {tp} is assigned to an unavailable directory"
-                    logger.error("unused duplicate log stays offline partition=%s reason=%s", tp, reason)
+                    logger.error("unused duplicate log is not served partition=%s reason=%s", tp, reason)
                     log_dir.offline_logs[tp] = offline_log._replace(reason=reason, needed_bytes=None)
 
     def resolve_topic_id_conflicts(self, is_assigned_replica: IsAssignedReplica) -> None:

@@ -18,6 +18,7 @@ from tests.simulation.runner import Result
 from tests.simulation.runtime import disk as disk_module
 from tests.simulation.runtime.disk import SimulatedFileSystem
 from tests.simulation.simulation import Simulation
+from tests.simulation.workloads.records import read_log
 
 NAME = f"{TOPIC}-0"
 
@@ -69,6 +70,12 @@ class Broker:
         with pytest.raises(Retriable):
             await self.delete()
         assert await crash
+
+    def create_empty_log(self, index: int, topic_id: bytes | None = None) -> None:
+        """Leave a log as an abandoned creation does, by default with the topic id of the log on disk 1."""
+        fs = SimulatedFileSystem(self.disks, self.simulation.kernel.current.process)
+        fs.make_dirs(path := f"{self.disks[index].path}/{NAME}")
+        write_partition_metadata(fs, path, topic_id or read_partition_metadata(fs, f"{self.disks[1].path}/{NAME}"))
 
     def list_suffixes(self, index: int) -> list[str]:
         """Return the last part of the names of the partition's directories, which is "0" for the current log."""
@@ -153,25 +160,24 @@ def test_the_offsets_of_a_log_deleted_from_a_full_disk_do_not_apply_to_a_new_top
     simulate(scenario)
 
 
-@pytest.mark.parametrize("complication", [None, "full disk", "log of a deleted topic"])
+@pytest.mark.parametrize("complication", [None, "full disk", "log of a deleted topic", "postponed creation"])
 def test_an_empty_duplicate_is_not_served_while_the_directory_of_the_log_is_offline(
     simulate: Callable[..., Result], complication: str | None
 ) -> None:
     async def scenario(simulation: Simulation) -> None:
         broker = Broker(simulation)
         await broker.start()
+        if complication == "postponed creation":
+            broker.disks[1].foreign_bytes = broker.disks[1].capacity_bytes
         await broker.create(1)
+        broker.disks[1].foreign_bytes = 0
         await broker.write()
         await broker.stop()
-        fs = SimulatedFileSystem(broker.disks, simulation.kernel.current.process)
-        path, duplicate = (f"{broker.disks[index].path}/{NAME}" for index in (1, 2))
-        fs.make_dirs(duplicate)  # as after a creation that was abandoned on a hung disk
-        write_partition_metadata(fs, duplicate, read_partition_metadata(fs, path))
+        broker.create_empty_log(2)
         if complication == "full disk":
             broker.disks[2].foreign_bytes = broker.disks[2].capacity_bytes
-        elif complication:
-            fs.make_dirs(old_path := f"{broker.disks[0].path}/{NAME}")
-            write_partition_metadata(fs, old_path, bytes(range(16)))
+        elif complication == "log of a deleted topic":
+            broker.create_empty_log(0, bytes(range(16)))
 
         broker.disks[1].failing_operations.append("create")
         for _ in range(2):  # the first startup must not assign the partition to the duplicate
@@ -186,5 +192,33 @@ def test_an_empty_duplicate_is_not_served_while_the_directory_of_the_log_is_offl
         await broker.write()
         await simulation.wait_until(lambda: "0" not in broker.list_suffixes(2), 15, "the duplicate is deleted")
         assert broker.list_suffixes(1) == ["0"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_source_retired", [False, True])
+def test_an_empty_duplicate_does_not_replace_the_copy_of_a_move(
+    simulate: Callable[..., Result], is_source_retired: bool
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        await broker.start()
+        await broker.create(1)
+        await broker.write()
+        broker.create_empty_log(0)
+        marker = "-future rename" if is_source_retired else f"{broker.disks[1].path}/{NAME} rename"
+        crash = asyncio.create_task(crash_at_file_operation(broker.node, broker.node.process.kill, marker, 0))
+        await broker.move(2)
+        assert await crash
+        if not is_source_retired:
+            broker.disks[1].failing_operations.append("create")
+            await broker.start()
+            with pytest.raises(TimeoutError):
+                await broker.write()
+            await broker.stop()
+            broker.disks[1].failing_operations.clear()
+
+        await broker.start()
+        assert await read_log(broker.prober.client, (TOPIC, 0), is_committed=False)
 
     simulate(scenario)
