@@ -104,7 +104,7 @@ class LogDirReporter:
             self._tasks.spawn("cordoned", self._report_cordoned())
 
     def report_assignments(self, assignments: DirectoryAssignments) -> None:
-        """Start recording the directories of new logs in the metadata.
+        """Start recording the directories of new or recovered logs in the metadata.
 
         Args:
             assignments: Directory id by partition. It may be empty.

@@ -153,8 +153,9 @@ class _Duplicate(NamedTuple):
     topic_id: bytes | None
     is_unused: bool
 
-    def may_share_topic_with(self, other: _Duplicate) -> bool:
-        return self.topic_id is None or other.topic_id is None or is_same_topic_id(self.topic_id, other.topic_id)
+
+def _may_be_same_topic(first_id: bytes | None, second_id: bytes | None) -> bool:
+    return first_id is None or second_id is None or is_same_topic_id(first_id, second_id)
 
 
 def _read_duplicate(fs: FileSystem, loader: LogDirLoader, log: LogToLoad) -> _Duplicate:
@@ -174,7 +175,7 @@ def _resolve_duplicates(duplicates: Sequence[_Duplicate]) -> None:
     """Keep at most one log per topic ID, preferring those that were written to."""
     kept: list[_Duplicate] = []
     for duplicate in sorted(duplicates, key=lambda entry: entry.is_unused):
-        rivals = [other for other in kept if other.may_share_topic_with(duplicate)]
+        rivals = [other for other in kept if _may_be_same_topic(other.topic_id, duplicate.topic_id)]
         if not rivals:
             kept.append(duplicate)
         elif duplicate.is_unused:
@@ -207,11 +208,11 @@ class LogReconciler:
         registry = self._registry
         online_ids = [log_dir.directory_id for log_dir in registry.online_dirs()]
 
-        def has_complete_copy(tp: TopicPartition) -> bool:
+        def has_complete_copy(tp: TopicPartition, topic_id: bytes | None) -> bool:
             copy = registry.future_logs.get(tp)
-            return (
-                copy is not None and copy.log.log_end_offset > 0 and copy.log_dir.directory_id == get_directory_id(tp)
-            )
+            if copy is None or not copy.log.log_end_offset or copy.log_dir.directory_id != get_directory_id(tp):
+                return False
+            return _may_be_same_topic(topic_id, copy.log.topic_id)
 
         def is_assigned_to_offline_dir(tp: TopicPartition) -> bool:
             assigned_id = get_directory_id(tp) if len(online_ids) < len(registry.dirs) else None
@@ -219,7 +220,7 @@ class LogReconciler:
 
         current_logs = [(tp, registry.dir_by_partition[tp], log) for tp, log in registry.logs.items()]
         for tp, log_dir, log in [*current_logs, *registry.conflicting_logs]:
-            if not log.log_end_offset and (has_complete_copy(tp) or is_assigned_to_offline_dir(tp)):
+            if not log.log_end_offset and (has_complete_copy(tp, log.topic_id) or is_assigned_to_offline_dir(tp)):
                 if registry.logs.get(tp) is log:
                     registry.pop(tp)
                 else:
@@ -228,7 +229,7 @@ class LogReconciler:
                 log_dir.offline_logs[tp] = OfflineLog(log.path, "", {}, None, log.topic_id, is_unused=True)
         for log_dir in registry.dirs:
             for tp, offline_log in list(log_dir.offline_logs.items()):
-                if offline_log.is_unused and has_complete_copy(tp):
+                if offline_log.is_unused and has_complete_copy(tp, offline_log.topic_id):
                     del log_dir.offline_logs[tp]
                     self._renamer.mark_unloaded_log_stray(tp, offline_log.path, log_dir)
                 elif offline_log.is_unused and is_assigned_to_offline_dir(tp):
