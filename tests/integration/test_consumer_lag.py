@@ -40,14 +40,16 @@ def topic(broker: BrokerProcess, client: RawClient, make_name: Callable[[str], s
 
 
 @pytest.fixture
-def consumer(broker: BrokerProcess, make_name: Callable[[str], str]) -> Iterator[KafkaConsumer]:
+def consumer(broker: BrokerProcess, topic: str, make_name: Callable[[str], str]) -> Iterator[KafkaConsumer]:
     consumer = KafkaConsumer(
+        topic,
         bootstrap_servers=broker.bootstrap,
         group_id=make_name("group"),
         auto_offset_reset="earliest",
         enable_auto_commit=False,
         max_poll_records=7,
     )
+    consumer.partitions_for_topic(topic)  # a group leader that joins before it has metadata assigns nothing
     yield consumer
     consumer.close()
 
@@ -69,7 +71,6 @@ def scrape_group(broker: BrokerProcess, group: str) -> GroupMetrics:
 
 def test_lag_matches_consumer_positions(broker: BrokerProcess, topic: str, consumer: KafkaConsumer) -> None:
     group = consumer.config["group_id"]
-    consumer.subscribe([topic])
     partitions = [TopicPartition(topic, number) for number in range(PARTITIONS)]
     read, deadline = 0, time.monotonic() + 60
     while read < 2 * PER_PARTITION:
@@ -99,7 +100,6 @@ def test_empty_group_reports_lag_until_deleted(
     broker: BrokerProcess, client: RawClient, topic: str, consumer: KafkaConsumer
 ) -> None:
     group = consumer.config["group_id"]
-    consumer.subscribe([topic])
     eventually(lambda: consumer.poll(200), what="records")
     consumer.commit()
     consumer.close()

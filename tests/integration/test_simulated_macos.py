@@ -35,6 +35,7 @@ def check(broker, in_process):
     with pytest.raises(BrokerFailed, match="lock"), EmbeddedBroker(data_dir=broker.data_dir, in_process=in_process):
         pass
     consumer = KafkaConsumer("events", bootstrap_servers=address, group_id="group", auto_offset_reset="earliest")
+    consumer.partitions_for_topic("events")  # a group leader that joins before it has metadata assigns nothing
     assert next(consumer).value == b"hello"
     consumer.close()
 

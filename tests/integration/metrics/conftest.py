@@ -106,6 +106,7 @@ class Traffic:
             enable_auto_commit=False,
             fetch_max_wait_ms=100,
         )
+        consumer.partitions_for_topic(TOPIC)  # a group leader that joins before it has metadata assigns nothing
         idle_consumer = KafkaConsumer(IDLE_TOPIC, bootstrap_servers=self._bootstrap)
         number = 0
         while not self._stopping.wait(ROUND_S):
