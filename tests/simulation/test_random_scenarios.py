@@ -12,7 +12,8 @@ from tests.support.postgres import find_program
 
 CI_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
-SHARD_COUNT = 3
+SHARD_COUNT = 8
+"""Keeps each test far below its timeout while other tests use the same cores."""
 
 
 def run_simulator(*arguments: object) -> None:
