@@ -94,6 +94,9 @@ class KafkaPythonConsumer(Consumer):
     def assign(self, topic: str, partition_count: int = 1, start: str | int = EARLIEST) -> None:
         consumer, partitions = self.native, [self._partition(topic, index) for index in range(partition_count)]
         self.call(consumer.assign, partitions)
+        if start != EARLIEST:  # aiokafka would apply the result of its initial offset reset after the seek
+            for partition in partitions:
+                self.call(consumer.position, partition)
         if isinstance(start, int):
             for partition, found in self.call(consumer.offsets_for_times, dict.fromkeys(partitions, start)).items():
                 if found is None:
