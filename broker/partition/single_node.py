@@ -372,6 +372,7 @@ class SingleNodeHosting:
         self._logs.reconcile_future_logs(is_in_metadata, partial(self._find_assigned_directory_id, image))
 
     def _find_assigned_directory_id(self, image: MetadataImage, tp: TopicPartition) -> bytes | None:
+        """Return the directory id of this broker's replica, or None if the metadata has no such replica."""
         partition_image = image.partition(tp)
         if partition_image is None or self._node_id not in partition_image.replicas:
             return None
@@ -379,8 +380,7 @@ class SingleNodeHosting:
 
     def _may_be_in_metadata(self, image: MetadataImage, tp: TopicPartition, topic_id: bytes | None) -> bool:
         """Return whether a log, whose topic id may be missing or damaged, can be a replica of this broker."""
-        partition_image = image.partition(tp)
-        if partition_image is None or self._node_id not in partition_image.replicas:
+        if self._find_assigned_directory_id(image, tp) is None:
             return False
         return topic_id is None or is_same_topic_id(topic_id, image.topics_by_name[tp.topic].topic_id)
 
