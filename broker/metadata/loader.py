@@ -5,8 +5,9 @@ acknowledged, so a crash can only tear the records after the last flush. Any oth
 first quorum epoch, therefore means that committed metadata was lost. Continuing would drop topics and treat their logs
 as stray logs, so startup fails and an operator must intervene.
 
-After a power failure, the recorded end of the last flush may be too low. Committed records above it that read as zeros
-cannot be told apart from a torn write. Recovery then moves the rest of the log to its quarantine directory.
+The `flushed-offset` file is not fsynced, so it can be stale after a power failure. If the disk has also zeroed
+committed records above that offset, the damage is indistinguishable from a torn write. Log recovery then truncates the
+log at the damage, and saves the truncated bytes in the partition's quarantine directory.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class OfflineLog(NamedTuple):
     """The free space with which loading is retried, or None if space would not help."""
     topic_id: bytes | None = None
     is_unused: bool = False
-    """Whether it only waits for disk space or for another directory, and was never written to."""
+    """Whether the log is undamaged and was never written to. Such a log may be a duplicate."""
 
 
 class LogDir:

@@ -237,8 +237,9 @@ class LogRenamer:
         try:
             self._fs.rename(path, target)
         except DiskFull:
-            if not path.endswith(FUTURE_DIR_SUFFIX):  # after a crash, its move would resume from a partly removed copy
-                # After a crash, the topic ID shows that the remains and the checkpoint entries are not a new topic's.
+            # A future log keeps its files, because a move would resume from a partly removed copy after a crash.
+            # Any other log keeps its topic ID, so that startup does not apply its checkpoint entries to a new topic.
+            if not path.endswith(FUTURE_DIR_SUFFIX):
                 remove_log_files(self._fs, path, keep=PARTITION_METADATA)
             self.deleted_logs.postpone_rename(log_dir, path, target)
 
