@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from tests.support import batches
 from tests.support.admin import SET, describe_configs, incremental_alter_configs
@@ -16,6 +16,17 @@ GROUP_RESOURCE = 32
 
 Acknowledgement = tuple[int, ...]
 """The first offset, the last offset, and then the acknowledge types."""
+
+
+class Brokers(Protocol):
+    """A single node or a whole cluster. One node of a cluster does not reach every leader and coordinator."""
+
+    @property
+    def nodes(self) -> Sequence[BrokerProcess]: ...
+
+    def connect(self) -> RawClient: ...
+
+    def leader_of(self, topic: str, partition: int = 0) -> BrokerProcess: ...
 
 
 class ShareResult(NamedTuple):
@@ -31,7 +42,7 @@ class ShareResult(NamedTuple):
     acknowledge_error: int = 0
 
 
-def set_group_configs(broker: BrokerProcess, group: str, **configs: object) -> None:
+def set_group_configs(broker: Brokers, group: str, **configs: object) -> None:
     """Set `share.*` group configs, with underscores for dots, and wait until every node has them."""
     values = {"share." + key.replace("_", "."): str(value) for key, value in configs.items()}
     with broker.connect() as client:
@@ -72,7 +83,7 @@ class ShareSessionClient:
         response: The last response.
     """
 
-    def __init__(self, broker: BrokerProcess, group: str, topic: str, member_id: str = "a", version: int = 2) -> None:
+    def __init__(self, broker: Brokers, group: str, topic: str, member_id: str = "a", version: int = 2) -> None:
         leader = broker.leader_of(topic)
         self.client = RawClient((leader.host, leader.port))
         self.topic_id = self.client.topic(topic).topic_id
@@ -152,7 +163,7 @@ class ShareQueue:
     """A new topic, a share group of the same name that starts at its earliest record, and the group's consumers."""
 
     def __init__(
-        self, broker: BrokerProcess, name: str, topic_configs: dict[str, str] | None = None, **group_configs: object
+        self, broker: Brokers, name: str, topic_configs: dict[str, str] | None = None, **group_configs: object
     ) -> None:
         self.broker, self.name = broker, name
         self.client = broker.connect()

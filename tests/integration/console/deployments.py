@@ -54,6 +54,11 @@ class Deployment:
         """Return a client that may do everything."""
         return RoutingClient((self.nodes[0].host, self.nodes[0].port))
 
+    def leader_of(self, topic: str, partition: int = 0) -> BrokerProcess:
+        """Return the node that leads a partition."""
+        with self.connect() as client:
+            return self.nodes[client.find_leader(topic, partition).node_id - 1]
+
     def login_headers(self, user: str = USER) -> dict[str, str]:
         """Return the HTTP headers that log in as alice or admin, if a login is needed."""
         return {"Authorization": basic(user, PASSWORD)} if self.is_secured else {}

@@ -204,10 +204,9 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     blocked = scene.join("app-blocked", "app-payments", RECORD_COUNT)
     hanging = RawProducer(scene.connect("lost"), "lost-1").init()
     hanging.send("app-hanging", "a")
-    set_group_configs(deployment.nodes[0], "app-queue", auto_offset_reset="earliest", assignment_interval_ms=0)
+    set_group_configs(deployment, "app-queue", auto_offset_reset="earliest", assignment_interval_ms=0)
     eventually(lambda: join_share_group(scene.connect("worker"), "app-queue", "app-queue") is None)
-    leader = deployment.nodes[client.find_leader("app-queue").node_id - 1]
-    worker = scene.stack.enter_context(ShareSessionClient(leader, "app-queue", "app-queue"))
+    worker = scene.stack.enter_context(ShareSessionClient(deployment, "app-queue", "app-queue"))
     eventually(lambda: worker.poll().acquired)
     assert worker.acknowledge((0, 0, ACCEPT)) == 0
 

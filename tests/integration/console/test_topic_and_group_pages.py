@@ -90,7 +90,7 @@ def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, use
 def test_share_group(deployment: Deployment, user_page: Page) -> None:
     name = "pages-queue"
     deployment.allow(name, TOPIC_DESCRIBE, GROUP_DESCRIBE)
-    with ShareQueue(deployment.nodes[0], name) as queue:
+    with ShareQueue(deployment, name) as queue:
         queue.append(5)
         queue.consumer().poll()
         user_page.goto(f"/topics/{name}")
