@@ -68,6 +68,8 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if (end_offset := last_segment.next_offset()) < offset:
         # A file name must record the log end offset, or recovery would take the gap for lost batches.
         roll(state, offset, end_offset=end_offset)
+        for file in last_segment.files_to_flush():  # the roll trimmed the indexes, which recovery compares with the gap
+            file.sync()
         state.fs.sync_dir(state.path)
     _record_truncation(state, offsets.recovery_point)
     state.is_dir_dirty = True
@@ -114,9 +116,9 @@ def truncate_fully(
     is_new_log = not len(state.segments) and state.is_parent_dir_dirty  # the first flush fsyncs a new directory
     if len(state.segments):
         _record_truncation(state, 0)
-    state.remove_roll_markers_after(-1)
     for segment in state.segments:
         segment.unlink()
+    state.remove_roll_markers_after(-1)  # after the segments, whose recovery would need them
     if history is not None:  # before the segment, which must not survive a crash without it
         delete_snapshots_before(state.fs, state.path, 1 << 63)
         if history.snapshot is not None:

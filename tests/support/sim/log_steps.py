@@ -57,11 +57,19 @@ def end_transaction(sim: LogSimulation, producer_id: int, *, is_abort: bool) -> 
     sim.append_bytes(marker, origin=AppendOrigin.COORDINATOR)
 
 
-def replicate(sim: LogSimulation) -> None:
-    """Append replicated batches with offset gaps, as from a log that was compacted."""
+def _mark_compacted(sim: LogSimulation) -> None:
+    """Give the log a cleaner checkpoint before a step that leaves an offset gap.
+
+    Only compaction leaves gaps in a broker's current log, so recovery takes any other gap for lost batches.
+    """
     if sim.manager.cleaner_checkpoint(sim.log.tp) is None:
         sim.manager.set_cleaner_checkpoint(sim.log.tp, 0)
     sim.manager.write_checkpoints(CLEANER_CHECKPOINT)
+
+
+def replicate(sim: LogSimulation) -> None:
+    """Append replicated batches with offset gaps, as from a log that was compacted."""
+    _mark_compacted(sim)
     batches, offset = [], sim.model.end
     for _ in range(sim.rng.randint(1, 3)):
         offset += sim.rng.choice((0, 0, 3))
@@ -251,6 +259,8 @@ def truncate(sim: LogSimulation) -> None:
     sim.finish_deletion()
     model = sim.model
     offset = sim.rng.choice((model.high_watermark, sim.rng.randint(model.start, model.end)))
+    if any(batch.base < offset <= batch.last for batch in model.stored):
+        _mark_compacted(sim)
     model.durable = min(model.durable, offset)
     sim.may_lose_producer_state = sim.may_lose_producer_state or sim.cleaned_end_offset > 0
     sim.requested_log_start = sim.acked_log_start = model.start
