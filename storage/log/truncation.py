@@ -1,6 +1,7 @@
 """Truncating a log and advancing its start offset.
 
-Only followers and future logs are truncated. The log start offset advances through retention or a client request.
+Only future logs are truncated to an offset. Any log may be emptied and restarted at an offset. The log start offset
+advances through retention or a client request.
 
 Source: Kafka's UnifiedLog.truncateTo, truncateFullyAndStartAt, deleteOldSegments.
 """
@@ -68,7 +69,7 @@ def truncate_to(state: LogState, offset: int) -> bool:
     if (end_offset := last_segment.next_offset()) < offset:
         # A file name must record the log end offset, or recovery would take the gap for lost batches.
         roll(state, offset, end_offset=end_offset)
-        for file in last_segment.files_to_flush():  # the roll trimmed the indexes, which recovery compares with the gap
+        for file in last_segment.files_to_flush():  # recovery treats an untrimmed index as evidence of lost batches
             file.sync()
         state.fs.sync_dir(state.path)
     _record_truncation(state, offsets.recovery_point)

@@ -41,7 +41,7 @@ def test_log_matches_model(seed, tmp_path):
     simulate_log(str(tmp_path), seed, STEPS, crashes=False)
 
 
-@pytest.mark.parametrize("seed", [*seeds(30), 157, 207, 214])  # these three crash during a truncation
+@pytest.mark.parametrize("seed", [*seeds(30), 157, 172, 207, 214])  # these four crash in or after a truncation
 @pytest.mark.slow
 def test_log_is_durable_across_crashes(seed, tmp_path):
     simulate_log(str(tmp_path), seed, STEPS, crashes=True)

@@ -42,10 +42,10 @@ class ShareResult(NamedTuple):
     acknowledge_error: int = 0
 
 
-def set_group_configs(broker: Brokers, group: str, **configs: object) -> None:
+def set_group_configs(brokers: Brokers, group: str, **configs: object) -> None:
     """Set `share.*` group configs, with underscores for dots, and wait until every node has them."""
     values = {"share." + key.replace("_", "."): str(value) for key, value in configs.items()}
-    with broker.connect() as client:
+    with brokers.connect() as client:
         changes = [(key, SET, value) for key, value in values.items()]
         result = incremental_alter_configs(client, group, changes, resource_type=GROUP_RESOURCE)
         assert result.error_code == 0, result
@@ -54,7 +54,7 @@ def set_group_configs(broker: Brokers, group: str, **configs: object) -> None:
         described = describe_configs(client, group, *values, resource_type=GROUP_RESOURCE)
         return {key: value for key, (value, _) in described.items()} == values
 
-    for node in broker.nodes:
+    for node in brokers.nodes:
         with RawClient((node.host, node.port)) as client:
             eventually(lambda: is_applied(client))
 
@@ -83,8 +83,8 @@ class ShareSessionClient:
         response: The last response.
     """
 
-    def __init__(self, broker: Brokers, group: str, topic: str, member_id: str = "a", version: int = 2) -> None:
-        leader = broker.leader_of(topic)
+    def __init__(self, brokers: Brokers, group: str, topic: str, member_id: str = "a", version: int = 2) -> None:
+        leader = brokers.leader_of(topic)
         self.client = RawClient((leader.host, leader.port))
         self.topic_id = self.client.topic(topic).topic_id
         self.group, self.member_id, self.version = group, member_id, version
@@ -163,13 +163,13 @@ class ShareQueue:
     """A new topic, a share group of the same name that starts at its earliest record, and the group's consumers."""
 
     def __init__(
-        self, broker: Brokers, name: str, topic_configs: dict[str, str] | None = None, **group_configs: object
+        self, brokers: Brokers, name: str, topic_configs: dict[str, str] | None = None, **group_configs: object
     ) -> None:
-        self.broker, self.name = broker, name
-        self.client = broker.connect()
+        self.brokers, self.name = brokers, name
+        self.client = brokers.connect()
         self.client.create_topic(name, 1, **{"retention_ms": "-1"} | (topic_configs or {}))
         set_group_configs(
-            broker, name, **{"auto_offset_reset": "earliest", "assignment_interval_ms": 0} | group_configs
+            brokers, name, **{"auto_offset_reset": "earliest", "assignment_interval_ms": 0} | group_configs
         )
         join_share_group(self.client, name, name)
         self._consumers: list[ShareSessionClient] = []
@@ -187,5 +187,5 @@ class ShareQueue:
             self.client.append(self.name, batches.from_values(*["value"] * size, **options))
 
     def consumer(self, member_id: str = "a", version: int = 2) -> ShareSessionClient:
-        self._consumers.append(ShareSessionClient(self.broker, self.name, self.name, member_id, version))
+        self._consumers.append(ShareSessionClient(self.brokers, self.name, self.name, member_id, version))
         return self._consumers[-1]

@@ -104,8 +104,8 @@ def _adopt_recovered(sim: LogSimulation, recovered: list[StoredBatch], durable: 
     model.stored = recovered
     end = log.log_end_offset
     assert end >= (recovered[-1].last + 1 if recovered else log.log_start_offset)
-    # An interrupted truncation ends the log after a batch, or at the start of the batch that it removed.
-    assert end >= durable or not recovered or recovered[-1].last + 1 == end or end in model.history
+    has_emptied_segment = sim.current_step == "truncate" and end == sim.segment_base_offsets()[-1]
+    assert end >= durable or not recovered or recovered[-1].last + 1 == end or has_emptied_segment
     model.end = end
     sim.epochs_valid_from = max(sim.epochs_valid_from, sim.requested_log_start)
     model.start = sim.acked_log_start = sim.requested_log_start = log.log_start_offset

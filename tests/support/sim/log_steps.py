@@ -60,7 +60,8 @@ def end_transaction(sim: LogSimulation, producer_id: int, *, is_abort: bool) -> 
 def _mark_compacted(sim: LogSimulation) -> None:
     """Give the log a cleaner checkpoint before a step that leaves an offset gap.
 
-    Only compaction leaves gaps in a broker's current log, so recovery takes any other gap for lost batches.
+    Recovery may report any other gap as lost batches. A broker truncates only future logs inside a batch, and loads
+    those as if they had a cleaner checkpoint.
     """
     if sim.manager.cleaner_checkpoint(sim.log.tp) is None:
         sim.manager.set_cleaner_checkpoint(sim.log.tp, 0)
