@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os.path
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -131,6 +132,8 @@ def resolve_duplicate_logs(fs: FileSystem, loaders: Iterable[LogDirLoader]) -> N
     """Handle partitions that have more than one current log or more than one future log.
 
     - Logs with different topic IDs are all loaded. They occur if a topic was recreated while a directory was offline.
+    - Future logs in different directories are all loaded. They occur if a move began while a directory with an earlier
+      future log was unmounted. `LogReconciler.reconcile_future_logs` keeps at most one.
     - A duplicate that was never written to is marked for deletion. It occurs if a directory failed while the log was
       being created, and the log was then created in another directory.
     - A log that cannot be read fails its loader. It may have records, so an unused duplicate does not replace it.
@@ -182,7 +185,8 @@ def _resolve_duplicates(duplicates: Sequence[_Duplicate]) -> None:
             duplicate.loader.discard_duplicate(duplicate.log)
         else:
             for other in rivals:
-                if other.loader.failure is None and duplicate.loader.failure is None:
+                is_other_move = duplicate.log.is_future and other.loader is not duplicate.loader
+                if not is_other_move and other.loader.failure is None and duplicate.loader.failure is None:
                     raise DuplicateLog(duplicate.log.tp, other.log.path, duplicate.log.path)
             kept.append(duplicate)
 
@@ -202,17 +206,20 @@ class LogReconciler:
 
         Such a log may remain from an abandoned creation. Serving it would hide the records and reuse their offsets.
 
-        - If the assigned directory holds the complete copy of a move, the empty log is marked as stray.
+        - If the assigned directory holds the complete copy of the same topic's move, the empty log is marked as stray.
         - If the assigned directory may be one of the offline ones, the empty log stays offline.
         """
         registry = self._registry
         online_ids = [log_dir.directory_id for log_dir in registry.online_dirs()]
 
         def has_complete_copy(tp: TopicPartition, topic_id: bytes | None) -> bool:
-            copy = registry.future_logs.get(tp)
-            if copy is None or not copy.log.log_end_offset or copy.log_dir.directory_id != get_directory_id(tp):
-                return False
-            return _may_be_same_topic(topic_id, copy.log.topic_id)
+            return any(
+                copy.log.log_end_offset
+                and copy.log_dir.directory_id == get_directory_id(tp)
+                and _may_be_same_topic(topic_id, copy.log.topic_id)
+                for copy in (registry.future_logs.get(tp), *registry.conflicting_future_logs)
+                if copy is not None and copy.tp == tp
+            )
 
         def is_assigned_to_offline_dir(tp: TopicPartition) -> bool:
             assigned_id = get_directory_id(tp) if len(online_ids) < len(registry.dirs) else None
@@ -264,6 +271,9 @@ class LogReconciler:
         - The topic was deleted or recreated, or the current log is in the same directory: mark the future log as stray.
         - It has neither a topic ID nor records, and no current log exists: mark it as stray. A power failure has lost
           the ID before the copy began, so it may belong to a deleted topic.
+        - It has records but no topic ID, and a current log exists: mark it as stray. The ID is durable before the first
+          record is copied, so it was damaged later, and the records may be those of a deleted topic.
+        - The topic has several future logs, and this one is not in the assigned directory: mark it as stray.
         - A current log exists: keep the future log, so that the move resumes.
         - The metadata assigns the partition to another directory: keep the incomplete copy, but do not serve it.
         - A current log may exist, but is not loaded: keep the future log, but do not serve it. Promoting it would leave
@@ -272,19 +282,16 @@ class LogReconciler:
         """
         registry = self._registry
         self._delete_unloadable_future_logs()
-        conflicts, registry.conflicting_future_logs = registry.conflicting_future_logs, []
-        for future_log in [*registry.future_logs.values(), *conflicts]:
-            tp = future_log.tp
-            if (
-                not is_assigned_replica(tp, future_log.log.topic_id)
-                or registry.dir_by_partition.get(tp) is future_log.log_dir
-                or (future_log.log.topic_id is None and not future_log.log.size_bytes and tp not in registry.logs)
-            ):
-                if registry.future_logs.get(tp) is future_log:
-                    del registry.future_logs[tp]
-                future_log.detach(partial(self._renamer.mark_stray, future_log.log, future_log.log_dir))
-            else:
-                registry.future_logs[tp] = future_log
+        found = [*registry.future_logs.values(), *registry.conflicting_future_logs]
+        registry.future_logs.clear()
+        registry.conflicting_future_logs = []
+        candidates = [future_log for future_log in found if self._may_be_current_move(future_log, is_assigned_replica)]
+        counts = Counter(future_log.tp for future_log in candidates)
+        for future_log in candidates:
+            if counts[future_log.tp] == 1 or future_log.log_dir.directory_id == get_directory_id(future_log.tp):
+                registry.future_logs[future_log.tp] = future_log
+        for future_log in [entry for entry in found if registry.future_logs.get(entry.tp) is not entry]:
+            future_log.detach(partial(self._renamer.mark_stray, future_log.log, future_log.log_dir))
         for tp, future_log in list(registry.future_logs.items()):
             if tp in registry.logs:
                 self._prepare_to_resume_move(future_log)
@@ -294,6 +301,13 @@ class LogReconciler:
                 logger.error("future log waits for its source partition=%s dir=%s", tp, future_log.log.path)
             else:
                 self._promote(future_log)
+
+    def _may_be_current_move(self, future_log: FutureLog, is_assigned_replica: IsAssignedReplica) -> bool:
+        """Return False if one of the first three rules of `reconcile_future_logs` applies."""
+        log, source_dir = future_log.log, self._registry.dir_by_partition.get(future_log.tp)
+        if not is_assigned_replica(log.tp, log.topic_id) or source_dir is future_log.log_dir:
+            return False
+        return log.topic_id is not None or (log.size_bytes > 0 if source_dir is None else log.size_bytes == 0)
 
     def _delete_unloadable_future_logs(self) -> None:
         """Abandon the moves whose copy cannot be loaded, unless the current log is missing or damaged too."""
@@ -313,6 +327,11 @@ class LogReconciler:
         logger.info(
             "found interrupted move partition=%s from=%s to=%s", future_log.tp, current_log.path, future_log.log.path
         )
+        if current_log.state.may_have_gaps or future_log.log.topic_id is None:
+            # The cleaner may have run while the destination was offline. The copy would then keep records whose
+            # tombstone or abort marker no longer exists. An empty log without a topic ID may start at a deleted topic's
+            # log start offset.
+            future_log.log.mark_for_recopy_from(0)
         if future_log.log.topic_id is None and current_log.topic_id is not None:
             try:
                 self._assign_topic_id_or_drop(future_log, current_log.topic_id)

@@ -128,7 +128,7 @@ class LogRegistry:
         self.future_logs: dict[TopicPartition, FutureLog] = {}
         # First dirty offset of each log that has been cleaned before.
         self.cleaner_offsets: dict[TopicPartition, int] = {}
-        # Additional logs of a partition with a different topic ID, held from loading until reconciliation.
+        # Additional logs of a partition, held from loading until reconciliation.
         self.conflicting_logs: list[tuple[TopicPartition, LogDir, PartitionLog]] = []
         self.conflicting_future_logs: list[FutureLog] = []
 

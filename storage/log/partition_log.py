@@ -751,10 +751,10 @@ class PartitionLog:
         self._state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
 
     def mark_for_recopy_from(self, offset: int) -> None:
-        """Record that a future log may have gaps from `offset` on, so that `LogCopier` copies that part again.
+        """Record that a future log may differ from its source from `offset` on, so that `LogCopier` copies it again.
 
         Args:
-            offset: The first offset that may not have been flushed before an unclean shutdown.
+            offset: The first offset that may have been lost in a power failure, or compacted in the source.
         """
         offset = min([offset, *[damage.first_offset for _, damage in self.damaged_ranges()]])
         if offset < self._offsets.log_end_offset:

@@ -52,7 +52,6 @@ class LogDirMove:
         self.source = source
         self.future_log = future_log
         self.copier = LogCopier(partition.log, future_log.log)
-        self.is_resumed = future_log.log.log_end_offset > future_log.log.log_start_offset  # started before a restart
         self.started_ns = now_ns
         self.retry_at_ns = 0  # set after an error
         self.is_busy = False  # a copy step or the swap is running

@@ -196,11 +196,6 @@ class FutureLogSwapper:
                 await retry_transient(lambda: self._logs.restore_retired_log(move.tp, retired))
                 await retry_transient_io(partial(self._sync_source_rename, move))
             raise
-        if move.is_resumed and log.config.is_compact:
-            # A resumed move may have been suspended while its destination directory was offline, and the old log may
-            # have been compacted during that time. The data copied before the suspension was not compacted, so the
-            # cleaner must start from the beginning.
-            self._logs.set_cleaner_checkpoint(move.tp, log.log_start_offset)
         move.partition.replace_log(log)
 
     async def _sync_source_rename(self, move: LogDirMove) -> None:

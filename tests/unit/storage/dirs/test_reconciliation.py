@@ -188,13 +188,84 @@ def test_future_log_is_not_promoted_while_current_log_is_not_loaded(manager_with
     assert start().logs[TP].log_end_offset == 9
 
 
-def test_future_log_with_lost_topic_id_inherits_it(manager_with_move, start, tmp_path):
+def begin_move_and_lose_topic_id(manager: LogManager, destination) -> None:
+    os.unlink(os.path.join(begin_move(manager, TP, str(destination)).log.path, "partition.metadata"))
+
+
+def test_empty_future_log_with_lost_topic_id_inherits_it(start, tmp_path):
+    """The future log may be that of a deleted topic, so its log start offset does not count."""
+    manager = start()
+    log = manager.create(TP, OTHER_ID, CONFIG)
+    append(log, 2)
+    log.advance_high_watermark(2)
+    log.increment_log_start_offset(2)
+    begin_move_and_lose_topic_id(manager, tmp_path / "b")
+    manager.close()
+    manager = start(names="a")
+    manager.delete(TP)
+    log = manager.create(TP, TOPIC_ID, CONFIG)
+    for _ in range(3):
+        append(log)
+    manager.close()
+    manager = start()
+    reconcile_allowing_missing_topic_id(manager)
+    catch_up(manager, manager.future_logs[TP])
+    swap(manager, TP)
+    assert (start().logs[TP].topic_id, manager.logs[TP].log_start_offset) == (TOPIC_ID, 0)
+    assert start().logs[TP].size_bytes == 3 * len(batch())
+
+
+def test_future_log_with_records_but_no_topic_id_is_marked_stray(manager_with_move, start, tmp_path):
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     (tmp_path / "b" / name / "partition.metadata").write_bytes(b"torn")
     manager = start()
     reconcile_allowing_missing_topic_id(manager)
-    assert manager.future_logs[TP].log.topic_id == TOPIC_ID
-    assert start().future_logs[TP].log.topic_id == TOPIC_ID
+    assert (manager.future_logs, partition_dirs(tmp_path / "b")) == ({}, ["-stray"])
+
+
+def test_move_starts_over_if_the_source_may_have_been_compacted(manager_with_move, start, tmp_path):
+    """The cleaner runs while the destination is offline, and removes batches that were already copied."""
+    manager_with_move.set_cleaner_checkpoint(TP, 6)
+    manager_with_move.write_checkpoints(CLEANER_CHECKPOINT)
+    manager_with_move.close()
+    for path in (tmp_path / "a" / "t-0").glob(f"{3:020}.*"):
+        path.unlink()
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    catch_up(manager, manager.future_logs[TP])
+    swap(manager, TP)
+    assert read_base_offsets(manager.logs[TP]) == [0, 1, 2, 6, 7, 8]
+
+
+@pytest.mark.parametrize("names", ["abc", "acb"])
+@pytest.mark.parametrize("source", ["current", "retired", "empty duplicate"])
+def test_move_that_began_while_an_earlier_future_log_was_unmounted(manager_with_move, start, tmp_path, source, names):
+    manager_with_move.close()
+    manager = start(names="ac")
+    reconcile(manager, assigned_dir=0)
+    catch_up(manager, begin_move(manager, TP, str(tmp_path / "c")))
+    if source != "current":
+        manager.retire_current_log(TP)
+    manager.close()
+    if source == "empty duplicate":
+        start(names="a").create(TP, TOPIC_ID, CONFIG)
+    manager = start(names=names)
+    assigned_dir = "a" if source == "current" else "c"
+    manager.unload_unused_duplicates(lambda tp: manager.dirs[names.index(assigned_dir)].directory_id)
+    reconcile(manager, assigned_dir=names.index(assigned_dir))
+    assert read_base_offsets(manager.logs[TP]) == list(range(9))
+    assert manager.dir_for_partition(TP).path == str(tmp_path / assigned_dir)
+    assert (manager.future_logs, partition_dirs(tmp_path / "b")) == ({}, ["-stray"])
+
+
+def test_future_log_of_a_deleted_topic_does_not_displace_an_empty_log(manager_with_move, start, tmp_path):
+    manager_with_move.close()
+    manager = start(names="a")
+    manager.delete(TP)
+    manager.create(TP, OTHER_ID, CONFIG)
+    manager = start()
+    manager.unload_unused_duplicates(lambda tp: manager.dirs[1].directory_id)
+    assert manager.logs[TP].topic_id == OTHER_ID
 
 
 @pytest.mark.parametrize("assigned_dir", [0, 1])
@@ -202,7 +273,7 @@ def test_lone_empty_future_log_without_topic_id_is_marked_stray(start, tmp_path,
     """A power failure has undone the deletion of a future log, and has lost its ID and the log of a recreated topic."""
     manager = start()
     append(manager.create(TP, OTHER_ID, CONFIG))
-    os.unlink(os.path.join(begin_move(manager, TP, str(tmp_path / "b")).log.path, "partition.metadata"))
+    begin_move_and_lose_topic_id(manager, tmp_path / "b")
     manager.retire_current_log(TP)
     manager = start()
     directory_id = manager.dirs[assigned_dir].directory_id
@@ -220,14 +291,16 @@ def test_future_log_has_a_durable_topic_id_before_it_has_records(start, tmp_path
     assert not future.log.state.is_topic_id_unsynced
 
 
-def test_move_is_abandoned_if_its_topic_id_finds_no_space(manager_with_move, start, tmp_path, monkeypatch):
+def test_move_is_abandoned_if_its_topic_id_finds_no_space(start, tmp_path, monkeypatch):
+    manager = start()
+    append(manager.create(TP, TOPIC_ID, CONFIG), 2)
+    begin_move_and_lose_topic_id(manager, tmp_path / "b")
     (name,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
-    (tmp_path / "b" / name / "partition.metadata").unlink()
     manager = start()
     monkeypatch.setattr(PosixFileSystem, "write_file", Mock(side_effect=DiskFull(errno.ENOSPC, "full")))
     reconcile_allowing_missing_topic_id(manager)
     assert all(log_dir.is_online for log_dir in manager.dirs)
-    assert (manager.future_logs, manager.logs[TP].log_end_offset) == ({}, 9)
+    assert (manager.future_logs, manager.logs[TP].log_end_offset) == ({}, 2)
     assert not (tmp_path / "b" / name).exists()
 
 
@@ -340,7 +413,7 @@ def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path
     manager_with_move.close(clean=False)
     (future,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
     first = tmp_path / "b" / future if suffix else tmp_path / "a" / "t-0"
-    second = tmp_path / "c" / f"t-0{suffix}"
+    second = tmp_path / ("b" if suffix else "c") / f"t-0{suffix}"
     shutil.copytree(first, second)
     before = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file() and "t-0" in str(path)}
     with pytest.raises(DuplicateLog) as caught:
@@ -351,13 +424,6 @@ def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path
     assert after == before
     shutil.rmtree(second)
     assert list(start().logs) == [TP]
-
-
-def test_duplicate_future_logs_in_one_directory_are_rejected(manager_with_move, start, tmp_path):
-    (future,) = [entry for entry in os.listdir(tmp_path / "b") if entry.endswith("-future")]
-    shutil.copytree(tmp_path / "b" / future, tmp_path / "b" / f"t-0.{'0b' * 16}-future")
-    with pytest.raises(DuplicateLog):
-        start()
 
 
 @pytest.mark.parametrize("is_first_current", [True, False])

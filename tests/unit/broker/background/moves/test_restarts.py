@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import pytest
-
 from odradek.config.views import LogConfig
 from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
 from tests.support.waiting import settle
@@ -46,20 +44,15 @@ async def test_move_resumes_after_restart(paths: list[Path]) -> None:
     await restarted.close()
 
 
-@pytest.mark.parametrize("is_resumed", [False, True])
-async def test_resumed_move_resets_cleaner_checkpoint(paths: list[Path], is_resumed: bool) -> None:
+async def test_cleaner_checkpoint_follows_the_move(paths: list[Path]) -> None:
     harness = LogDirMoveHarness(*paths)
     partition = harness.create("t", paths[0], config=LogConfig(cleanup_policy=frozenset({"compact"})))
     harness.logs.set_cleaner_checkpoint(partition.tp, 8)
     await harness.moves.alter(partition.tp, str(paths[1]))
-    if is_resumed:
-        await harness.moves._step_runner.run(harness.get_move(partition), 500)
-        harness.moves._finish(harness.get_move(partition), "simulated shutdown")
-        await harness.moves._start_move(partition, harness.logs.future_logs[partition.tp])
     await harness.moves.start()
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert harness.log_dir_name(partition) == "b"
-    assert harness.logs.cleaner_checkpoint(partition.tp) == (0 if is_resumed else 8)
+    assert harness.logs.cleaner_checkpoint(partition.tp) == 8
     await harness.close()
 
 
