@@ -273,7 +273,7 @@ class LogReconciler:
           the ID before the copy began, so it may belong to a deleted topic.
         - It has records but no topic ID, and a current log exists: mark it as stray. The ID is durable before the first
           record is copied, so it was damaged later, and the records may be those of a deleted topic.
-        - The topic has several future logs, and this one is not in the assigned directory: mark it as stray.
+        - The partition has several future logs, and this one is not in the assigned directory: mark it as stray.
         - A current log exists: keep the future log, so that the move resumes.
         - The metadata assigns the partition to another directory: keep the incomplete copy, but do not serve it.
         - A current log may exist, but is not loaded: keep the future log, but do not serve it. Promoting it would leave
@@ -303,11 +303,15 @@ class LogReconciler:
                 self._promote(future_log)
 
     def _may_be_current_move(self, future_log: FutureLog, is_assigned_replica: IsAssignedReplica) -> bool:
-        """Return False if one of the first three rules of `reconcile_future_logs` applies."""
+        """Return whether a future log may be a copy of the partition in the metadata, in another directory."""
         log, source_dir = future_log.log, self._registry.dir_by_partition.get(future_log.tp)
         if not is_assigned_replica(log.tp, log.topic_id) or source_dir is future_log.log_dir:
             return False
-        return log.topic_id is not None or (log.size_bytes > 0 if source_dir is None else log.size_bytes == 0)
+        if log.topic_id is not None:
+            return True
+        if source_dir is None:
+            return log.size_bytes > 0  # it may be the only copy
+        return log.size_bytes == 0
 
     def _delete_unloadable_future_logs(self) -> None:
         """Abandon the moves whose copy cannot be loaded, unless the current log is missing or damaged too."""
@@ -327,12 +331,8 @@ class LogReconciler:
         logger.info(
             "found interrupted move partition=%s from=%s to=%s", future_log.tp, current_log.path, future_log.log.path
         )
-        if current_log.state.may_have_gaps or future_log.log.topic_id is None:
-            # The cleaner may have run while the destination was offline. The copy would then keep records whose
-            # tombstone or abort marker no longer exists. An empty log without a topic ID may start at a deleted topic's
-            # log start offset.
-            future_log.log.mark_for_recopy_from(0)
         if future_log.log.topic_id is None and current_log.topic_id is not None:
+            future_log.log.mark_for_recopy_from(0)  # it is empty, but may have a deleted topic's log start offset
             try:
                 self._assign_topic_id_or_drop(future_log, current_log.topic_id)
             except StorageFailure as failure:

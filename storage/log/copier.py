@@ -12,7 +12,9 @@ with the same leader epoch at an offset are identical up to that offset (KIP-101
 applied to the future log before copying continues.
 
 After an unclean shutdown the unflushed part of the future log is copied again, because a power failure may have left
-gaps that leader epochs cannot reveal.
+gaps that leader epochs cannot reveal. Epochs do not reveal compaction or a repair either, which can change the source
+between two copiers. The whole log is then copied again, or the future log could keep records whose tombstone or abort
+marker no longer exists. The source is checked first, because the future log may hold the only intact copy of a batch.
 
 Only the local segments of a tiered log are copied. Its future log inherits the log start offset, and the leader epochs
 and producer state at the first local offset.
@@ -58,6 +60,28 @@ def _find_divergence_offset(source: LogState, future: LogState) -> int:
             return min(end_offset, source_end_offset)
         end_offset = epoch_start_offset
     return min(end_offset, future.offsets.high_watermark, source.offsets.log_end_offset)
+
+
+def _count_bytes_from(state: LogState, offset: int) -> int:
+    """Return the size of the batches that end at or above `offset`."""
+    location = state.with_storage_errors("read", lambda: state.locate_offset(offset))
+    if location is None:
+        return 0
+    first_segment, position = location
+    return sum(segment.size for segment in state.segments.from_offset(first_segment.base_offset)) - position
+
+
+def _may_have_been_rewritten(source: LogState, future: LogState, end_offset: int) -> bool:
+    """Return whether the source's batches below `end_offset` may have changed since they were copied."""
+    if source.config.is_compact or source.topic_id != future.topic_id:
+        return True
+    start_offset = max(source.local_log_start_offset, future.local_log_start_offset)
+    if start_offset >= end_offset:
+        return False
+    source_bytes, future_bytes = (
+        _count_bytes_from(state, start_offset) - _count_bytes_from(state, end_offset) for state in (source, future)
+    )
+    return source_bytes != future_bytes
 
 
 class CopyCursor(NamedTuple):
@@ -219,6 +243,7 @@ class LogCopier:
         "_cursor",
         "_future_state",
         "_is_divergence_checked",
+        "_is_rewrite_checked",
         "_min_read_bytes",
         "_source",
         "_truncation_offset",
@@ -233,6 +258,7 @@ class LogCopier:
         self._future_state = future_log.state
         self._appender = LogAppender(future_log.state)
         self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
+        self._is_rewrite_checked = not future_log.size_bytes  # the source is not rewritten during this copier's life
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None
         self._check: SegmentCheck | None = None
@@ -317,6 +343,15 @@ class LogCopier:
         source.ensure_open()
         future_state.ensure_open()
         future_state.config = source.config
+        if not self._is_rewrite_checked:
+            if _may_have_been_rewritten(source, future_state, self._find_resume_offset()):
+                self.future_log.mark_for_recopy_from(0)
+            self._is_rewrite_checked = True
+        if (recopy_offset := future_state.recopy_from_offset) is not None:
+            step = CopyStep(self, truncation_offset=None, truncate_fully=False)
+            step.check = self._find_pending_check(recopy_offset, future_state.offsets.log_end_offset)
+            if step.check is not None:
+                return step
         truncation_offset = self._pop_truncation_offset()
         resume_offset = (
             future_state.offsets.log_end_offset
@@ -345,16 +380,22 @@ class LogCopier:
         truncation_offset, self._truncation_offset = self._truncation_offset, None
         if not self._is_divergence_checked:
             self._is_divergence_checked = True
-            divergence_offset = _find_divergence_offset(self._source, self._future_state)
-            if self._future_state.recopy_from_offset is not None:
-                divergence_offset = min(divergence_offset, self._future_state.recopy_from_offset)
-            truncation_offset = (
-                divergence_offset if truncation_offset is None else min(truncation_offset, divergence_offset)
-            )
+            resume_offset = self._find_resume_offset()
+            truncation_offset = resume_offset if truncation_offset is None else min(truncation_offset, resume_offset)
         return truncation_offset
 
-    def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
-        # Offsets and lengths are outside the CRC. Copying a wrong one would skip batches, and the source is deleted.
+    def _find_resume_offset(self) -> int:
+        """Return the offset from which the future log diverges from the source or is marked for recopying."""
+        offset = _find_divergence_offset(self._source, self._future_state)
+        recopy_offset = self._future_state.recopy_from_offset
+        return offset if recopy_offset is None else min(offset, recopy_offset)
+
+    def _find_pending_check(self, offset: int, end_offset: int) -> SegmentCheck | None:
+        """Return the check of the first unchecked source segment from `offset` to the batch after `end_offset`.
+
+        Raises:
+            CorruptRecord: The source is known to be damaged at or after the segment of `offset`.
+        """
         segments = self._source.segments.from_offset(offset)
         for segment in segments:
             if segment.damage:
@@ -363,10 +404,16 @@ class LogCopier:
             if not segment.is_trusted:
                 if self._check is None or not self._check.is_valid():
                     self._check = SegmentCheck(self._source, segment)
-                step.check = self._check
-                return
-            if segment.base_offset > offset and segment.size:
+                return self._check
+            if segment.base_offset > end_offset and segment.size:
                 break
+        return None
+
+    def _plan_append(self, step: CopyStep, offset: int, max_bytes: int) -> None:
+        # Offsets and lengths are outside the CRC. Copying a wrong one would skip batches, and the source is deleted.
+        step.check = self._find_pending_check(offset, offset)
+        if step.check is not None:
+            return
         cursor = self._find_cursor(offset)
         if cursor is None:
             if self._source.written_end_offset == self._source.offsets.log_end_offset:
@@ -408,7 +455,8 @@ class LogCopier:
         if step.is_short_read and self._truncation_offset is None:
             self._cursor = None
             raise CorruptRecord(f"{step.source_path} is shorter than expected")
-        self._future_state.recopy_from_offset = None  # The first step truncated any data marked for recopying.
+        if self._is_divergence_checked:  # a step has truncated any data marked for recopying
+            self._future_state.recopy_from_offset = None
         self.copied_bytes += step.copied_bytes
         self._min_read_bytes = step.oversized_batch_bytes
         cursor = step.cursor

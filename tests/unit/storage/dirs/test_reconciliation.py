@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from dataclasses import replace
 from itertools import permutations
 from unittest.mock import Mock, patch
 
@@ -14,7 +15,7 @@ from odradek.storage.dirs.errors import DuplicateLog
 from odradek.storage.dirs.loader import LogFactory
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.errors import DiskFull, NoSpaceForRecovery, StorageFailure
+from odradek.storage.errors import CorruptRecord, DiskFull, NoSpaceForRecovery, StorageFailure
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.segment.names import (
     CLEANER_CHECKPOINT,
@@ -223,10 +224,8 @@ def test_future_log_with_records_but_no_topic_id_is_marked_stray(manager_with_mo
     assert (manager.future_logs, partition_dirs(tmp_path / "b")) == ({}, ["-stray"])
 
 
-def test_move_starts_over_if_the_source_may_have_been_compacted(manager_with_move, start, tmp_path):
-    """The cleaner runs while the destination is offline, and removes batches that were already copied."""
-    manager_with_move.set_cleaner_checkpoint(TP, 6)
-    manager_with_move.write_checkpoints(CLEANER_CHECKPOINT)
+def test_move_starts_over_if_copied_batches_were_removed_from_the_source(manager_with_move, start, tmp_path):
+    """While the destination is offline, the cleaner removes batches, and then the topic stops being compacted."""
     manager_with_move.close()
     for path in (tmp_path / "a" / "t-0").glob(f"{3:020}.*"):
         path.unlink()
@@ -235,6 +234,29 @@ def test_move_starts_over_if_the_source_may_have_been_compacted(manager_with_mov
     catch_up(manager, manager.future_logs[TP])
     swap(manager, TP)
     assert read_base_offsets(manager.logs[TP]) == [0, 1, 2, 6, 7, 8]
+
+
+@pytest.mark.parametrize(("policy", "copied_batches"), [("delete", 4), ("compact", 9)])
+def test_only_the_move_of_a_compacted_log_starts_over(manager_with_move, start, policy, copied_batches):
+    manager_with_move.close()
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    manager.logs[TP].config = replace(CONFIG, cleanup_policy=frozenset({policy}))
+    assert copy_all(manager.logs[TP], manager.future_logs[TP]).copied_bytes == copied_batches * len(batch())
+
+
+@pytest.mark.parametrize("base_offset", [0, 3])
+def test_future_log_is_not_truncated_if_the_source_is_damaged(manager_with_move, start, tmp_path, base_offset):
+    manager_with_move.close()
+    with open(tmp_path / "a" / "t-0" / f"{base_offset:020}.log", "r+b") as file:
+        file.seek(len(batch()) - 10)
+        file.write(b"damaged")
+    manager = start()
+    reconcile(manager, assigned_dir=0)
+    manager.logs[TP].config = replace(CONFIG, cleanup_policy=frozenset({"compact"}))
+    with pytest.raises(CorruptRecord):
+        copy_all(manager.logs[TP], manager.future_logs[TP])
+    assert manager.future_logs[TP].log.size_bytes == 5 * len(batch())
 
 
 @pytest.mark.parametrize("names", ["abc", "acb"])
@@ -510,7 +532,9 @@ def test_unflushed_future_log_data_is_recopied_after_unclean_shutdown(
     future = manager.future_logs[TP]
     assert (future.log.log_end_offset, future.log.recovery_point_to_checkpoint) == (9, 5)
     copy = LogCopier(manager.logs[TP], future.log)
-    step = copy.plan(1 << 20)
+    while (step := copy.plan(1 << 20)).check is not None:
+        assert not step.run_chunk()
+        copy.on_step_completed(step)
     assert not step.run_chunk()
     assert future.log.log_end_offset == 5
     copy.on_step_completed(step)
