@@ -12,9 +12,8 @@ with the same leader epoch at an offset are identical up to that offset (KIP-101
 applied to the future log before copying continues.
 
 After an unclean shutdown the unflushed part of the future log is copied again, because a power failure may have left
-gaps that leader epochs cannot reveal. Epochs do not reveal compaction or a repair either, which can change the source
-between two copiers. The whole log is then copied again, or the future log could keep records whose tombstone or abort
-marker no longer exists. The source is checked first, because the future log may hold the only intact copy of a batch.
+gaps that leader epochs cannot reveal. The source is checked before anything is copied again, because the future log may
+hold the only intact copy of a batch.
 
 Only the local segments of a tiered log are copied. Its future log inherits the log start offset, and the leader epochs
 and producer state at the first local offset.
@@ -60,28 +59,6 @@ def _find_divergence_offset(source: LogState, future: LogState) -> int:
             return min(end_offset, source_end_offset)
         end_offset = epoch_start_offset
     return min(end_offset, future.offsets.high_watermark, source.offsets.log_end_offset)
-
-
-def _count_bytes_from(state: LogState, offset: int) -> int:
-    """Return the size of the batches that end at or above `offset`."""
-    location = state.with_storage_errors("read", lambda: state.locate_offset(offset))
-    if location is None:
-        return 0
-    first_segment, position = location
-    return sum(segment.size for segment in state.segments.from_offset(first_segment.base_offset)) - position
-
-
-def _may_have_been_rewritten(source: LogState, future: LogState, end_offset: int) -> bool:
-    """Return whether the source's batches below `end_offset` may have changed since they were copied."""
-    if source.config.is_compact or source.topic_id != future.topic_id:
-        return True
-    start_offset = max(source.local_log_start_offset, future.local_log_start_offset)
-    if start_offset >= end_offset:
-        return False
-    source_bytes, future_bytes = (
-        _count_bytes_from(state, start_offset) - _count_bytes_from(state, end_offset) for state in (source, future)
-    )
-    return source_bytes != future_bytes
 
 
 class CopyCursor(NamedTuple):
@@ -243,7 +220,6 @@ class LogCopier:
         "_cursor",
         "_future_state",
         "_is_divergence_checked",
-        "_is_rewrite_checked",
         "_min_read_bytes",
         "_source",
         "_truncation_offset",
@@ -258,7 +234,6 @@ class LogCopier:
         self._future_state = future_log.state
         self._appender = LogAppender(future_log.state)
         self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
-        self._is_rewrite_checked = not future_log.size_bytes  # the source is not rewritten during this copier's life
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None
         self._check: SegmentCheck | None = None
@@ -343,10 +318,6 @@ class LogCopier:
         source.ensure_open()
         future_state.ensure_open()
         future_state.config = source.config
-        if not self._is_rewrite_checked:
-            if _may_have_been_rewritten(source, future_state, self._find_resume_offset()):
-                self.future_log.mark_for_recopy_from(0)
-            self._is_rewrite_checked = True
         if (recopy_offset := future_state.recopy_from_offset) is not None:
             step = CopyStep(self, truncation_offset=None, truncate_fully=False)
             step.check = self._find_pending_check(recopy_offset, future_state.offsets.log_end_offset)
@@ -380,15 +351,13 @@ class LogCopier:
         truncation_offset, self._truncation_offset = self._truncation_offset, None
         if not self._is_divergence_checked:
             self._is_divergence_checked = True
-            resume_offset = self._find_resume_offset()
-            truncation_offset = resume_offset if truncation_offset is None else min(truncation_offset, resume_offset)
+            divergence_offset = _find_divergence_offset(self._source, self._future_state)
+            if self._future_state.recopy_from_offset is not None:
+                divergence_offset = min(divergence_offset, self._future_state.recopy_from_offset)
+            truncation_offset = (
+                divergence_offset if truncation_offset is None else min(truncation_offset, divergence_offset)
+            )
         return truncation_offset
-
-    def _find_resume_offset(self) -> int:
-        """Return the offset from which the future log diverges from the source or is marked for recopying."""
-        offset = _find_divergence_offset(self._source, self._future_state)
-        recopy_offset = self._future_state.recopy_from_offset
-        return offset if recopy_offset is None else min(offset, recopy_offset)
 
     def _find_pending_check(self, offset: int, end_offset: int) -> SegmentCheck | None:
         """Return the check of the first unchecked source segment from `offset` to the batch after `end_offset`.

@@ -319,9 +319,24 @@ class AlterLogDirsManager:
             if self._logs.future_logs.get(tp) is future_log and not future_log.is_detached:
                 self._logs.drop_future_log(tp)
             raise self._unavailable_error(partition, future_log.log_dir)
+        if future_log.log.size_bytes and self._may_be_outdated(future_log.log, partition.log):
+            logger.info("log directory move starts over topic=%s partition=%d reason=its copy may be outdated", *tp)
+            future_log.log.mark_for_recopy_from(0)
         move = self._moves[tp] = LogDirMove(partition, source, future_log, self.monotonic_ns())
         move.report_started()
         self._worker_for(move).add(move)
+
+    def _may_be_outdated(self, future_log: PartitionLog, source_log: PartitionLog) -> bool:
+        """Return whether the source may have been compacted or replaced while its move was interrupted.
+
+        The cleaner runs while a destination is offline. The future log could then keep records whose tombstone or abort
+        marker no longer exists.
+        """
+        return (
+            source_log.config.is_compact
+            or self._logs.cleaner_checkpoint(source_log.tp) is not None
+            or source_log.topic_id != future_log.topic_id
+        )
 
     def _unavailable_error(self, partition: Partition, log_dir: LogDir) -> PartitionError:
         """Return the error for a move whose partition was recreated or whose destination went offline.

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import monotonic_ms
+from odradek.storage.errors import CorruptRecord
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from tests.support.sim import log_cleaning, moves
@@ -112,8 +113,15 @@ def copy(sim: MovingLogSimulation, *, should_flush: bool | None = None) -> None:
     step = log_copy.plan(sim.rng.choice((1, 300, 1500, 1 << 20)), should_flush=should_flush)
     future.begin_step()
     sim.maybe_interleave((*CONCURRENT_STEPS, truncate, cancel))
-    while step.run_chunk():
-        sim.maybe_interleave((*CONCURRENT_STEPS, truncate))
+    try:
+        while step.run_chunk():
+            sim.maybe_interleave((*CONCURRENT_STEPS, truncate))
+    except CorruptRecord:
+        if step.check is None or step.check.is_valid():
+            raise
+        log_copy.on_step_failed(step)  # the checked segment was deleted meanwhile, and the broker would retry
+        future.end_step()
+        return
     future.unlink_deleted_segments()
     sim.maybe_interleave((*CONCURRENT_STEPS, truncate))
     log_copy.on_step_completed(step)

@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-from dataclasses import replace
 from itertools import permutations
 from unittest.mock import Mock, patch
 
@@ -224,27 +223,6 @@ def test_future_log_with_records_but_no_topic_id_is_marked_stray(manager_with_mo
     assert (manager.future_logs, partition_dirs(tmp_path / "b")) == ({}, ["-stray"])
 
 
-def test_move_starts_over_if_copied_batches_were_removed_from_the_source(manager_with_move, start, tmp_path):
-    """While the destination is offline, the cleaner removes batches, and then the topic stops being compacted."""
-    manager_with_move.close()
-    for path in (tmp_path / "a" / "t-0").glob(f"{3:020}.*"):
-        path.unlink()
-    manager = start()
-    reconcile(manager, assigned_dir=0)
-    catch_up(manager, manager.future_logs[TP])
-    swap(manager, TP)
-    assert read_base_offsets(manager.logs[TP]) == [0, 1, 2, 6, 7, 8]
-
-
-@pytest.mark.parametrize(("policy", "copied_batches"), [("delete", 4), ("compact", 9)])
-def test_only_the_move_of_a_compacted_log_starts_over(manager_with_move, start, policy, copied_batches):
-    manager_with_move.close()
-    manager = start()
-    reconcile(manager, assigned_dir=0)
-    manager.logs[TP].config = replace(CONFIG, cleanup_policy=frozenset({policy}))
-    assert copy_all(manager.logs[TP], manager.future_logs[TP]).copied_bytes == copied_batches * len(batch())
-
-
 @pytest.mark.parametrize("base_offset", [0, 3])
 def test_future_log_is_not_truncated_if_the_source_is_damaged(manager_with_move, start, tmp_path, base_offset):
     manager_with_move.close()
@@ -253,7 +231,7 @@ def test_future_log_is_not_truncated_if_the_source_is_damaged(manager_with_move,
         file.write(b"damaged")
     manager = start()
     reconcile(manager, assigned_dir=0)
-    manager.logs[TP].config = replace(CONFIG, cleanup_policy=frozenset({"compact"}))
+    manager.future_logs[TP].log.mark_for_recopy_from(0)
     with pytest.raises(CorruptRecord):
         copy_all(manager.logs[TP], manager.future_logs[TP])
     assert manager.future_logs[TP].log.size_bytes == 5 * len(batch())

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from odradek.config.views import LogConfig
 from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
 from tests.support.waiting import settle
@@ -44,15 +46,28 @@ async def test_move_resumes_after_restart(paths: list[Path]) -> None:
     await restarted.close()
 
 
-async def test_cleaner_checkpoint_follows_the_move(paths: list[Path]) -> None:
+@pytest.mark.parametrize(
+    ("policy", "cleaner_offset", "starts_over"), [("delete", None, False), ("compact", None, True), ("delete", 8, True)]
+)
+async def test_resumed_move_starts_over_if_the_log_is_or_was_compacted(
+    paths: list[Path], policy: str, cleaner_offset: int | None, starts_over: bool
+) -> None:
     harness = LogDirMoveHarness(*paths)
-    partition = harness.create("t", paths[0], config=LogConfig(cleanup_policy=frozenset({"compact"})))
-    harness.logs.set_cleaner_checkpoint(partition.tp, 8)
+    partition = harness.create("t", paths[0], config=LogConfig(cleanup_policy=frozenset({policy})))
+    before = read_log_bytes(partition)
     await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.moves._step_runner.run(harness.get_move(partition), 500)
+    harness.moves._finish(harness.get_move(partition), "simulated shutdown")
+    copied = harness.logs.future_logs[partition.tp].log.size_bytes
+    assert 0 < copied < len(before)
+    if cleaner_offset is not None:
+        harness.logs.set_cleaner_checkpoint(partition.tp, cleaner_offset)
     await harness.moves.start()
+    copier = harness.get_move(partition).copier
     await harness.run_until(lambda: not harness.moves.active_moves())
-    assert harness.log_dir_name(partition) == "b"
-    assert harness.logs.cleaner_checkpoint(partition.tp) == 8
+    assert (harness.log_dir_name(partition), read_log_bytes(partition)) == ("b", before)
+    assert copier.copied_bytes == len(before) - (0 if starts_over else copied)
+    assert harness.logs.cleaner_checkpoint(partition.tp) == cleaner_offset
     await harness.close()
 
 
