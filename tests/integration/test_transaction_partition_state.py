@@ -94,7 +94,7 @@ def test_producer_is_fenced_after_transaction_timeout(broker_factory: BrokerFact
         end = wait_for_markers(client, "t")
         assert end == 2
         for version in (9, 11, 12):
-            late = producer.produce("t", producer.batch("late", sequence=1), version=version)
+            late = producer.produce_with_retries("t", producer.batch("late", sequence=1), version=version)
             assert late.error_code == FENCED, version
         assert (client.end_offset("t"), last_stable_offset(client, "t")) == (end, end)
         assert values(client, "t") == []

@@ -92,7 +92,7 @@ def test_abandoned_transaction_is_aborted_and_producer_fenced(
         assert not marker.is_commit
         abandoned.client = new_client
         for version in new_client.supported_versions("produce", 3, 8, 11, 12):
-            late = abandoned.produce(topic, abandoned.batch("late", sequence=2), version=version)
+            late = abandoned.produce_with_retries(topic, abandoned.batch("late", sequence=2), version=version)
             assert late.error_code == INVALID_PRODUCER_EPOCH, version
         for version in new_client.supported_versions("end_txn"):
             # Since v5 this looks like a retry of the abort that bumped the epoch.

@@ -91,6 +91,15 @@ class RawProducer:
             transactional_id=overrides.get("transactional_id", self.transactional_id),
         )
 
+    def produce_with_retries(self, topic: str, batch: bytes, *, version: int) -> Struct:
+        """Like `produce`, but wait for the coordinator, which completes a transaction after its markers are visible."""
+
+        def attempt() -> Struct | None:
+            result = self.produce(topic, batch, version=version)
+            return None if result.error_code in RETRIABLE_TXN_ERRORS else result
+
+        return eventually(attempt, what="completion of the previous transaction")
+
     def send(self, topic: str, *values: str, partition: int = 0, version: int = 9) -> int:
         """Append the next batch to a partition, assert success and return the base offset."""
         sequence = self.sequences.get((topic, partition), 0)
