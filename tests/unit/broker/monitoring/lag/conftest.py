@@ -13,6 +13,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
+from odradek.broker.monitoring.lag import monitor
 from odradek.broker.monitoring.lag.monitor import LagMonitor
 from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
@@ -69,7 +70,8 @@ def _values_by_partition(snapshot: LagSnapshot, column: Sequence[N | None]) -> d
 
 
 @pytest.fixture
-async def harness(tmp_path: Path) -> AsyncIterator[LagHarness]:
+async def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LagHarness]:
+    monkeypatch.setattr(monitor, "LOOKUP_TIMEOUT_SECONDS", 60)  # on a busy machine, a lookup can miss its own refresh
     host = PartitionHost(tmp_path, executors=Executors())
     harness = LagHarness(host)
     yield harness

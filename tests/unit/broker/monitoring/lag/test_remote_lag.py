@@ -18,9 +18,8 @@ from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 
 @pytest.fixture
-async def tiered(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TieredHost]:
+async def tiered(harness: LagHarness) -> AsyncIterator[TieredHost]:
     """Topic t has a remote record per second for the last 100 seconds, in two chunks, and a local record."""
-    monkeypatch.setattr(monitor, "LOOKUP_TIMEOUT_SECONDS", 60)
     host = harness.host
     async with open_tiered_host(host) as tiered:
         harness.monitor = monitor.LagMonitor(
