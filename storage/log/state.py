@@ -110,7 +110,7 @@ class LogState(LocalLog):
         self.delivery: DeliveryTracker | None = None  # None unless the topic uses scheduled delivery.
         self.saved_delivery_watermark = 0  # saved when scheduled delivery is disabled
         self.warned_segment_base_offset = -1  # the last segment that caused a future timestamp warning
-        # Future logs only: the log may differ from its source from this offset on. Set by PartitionLog after loading,
+        # Future logs only: the log may differ from its source from this offset on. Set by `mark_for_recopy_from`,
         # and cleared by LogCopier or when the future log becomes the current log.
         self.recopy_from_offset: int | None = None
         self.pending_deletion_offsets: tuple[int, ...] = ()  # first base offset of each unfinished SegmentDeletion

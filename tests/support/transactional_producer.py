@@ -91,12 +91,20 @@ class RawProducer:
             transactional_id=overrides.get("transactional_id", self.transactional_id),
         )
 
-    def produce_with_retries(self, topic: str, batch: bytes, *, version: int) -> Struct:
+    def produce_with_retries(
+        self,
+        topic: str,
+        batch: bytes,
+        partition: int = 0,
+        *,
+        version: int,
+        retriable_errors: Sequence[int] = RETRIABLE_TXN_ERRORS,
+    ) -> Struct:
         """Like `produce`, but wait for the coordinator, which completes a transaction after its markers are visible."""
 
         def attempt() -> Struct | None:
-            result = self.produce(topic, batch, version=version)
-            return None if result.error_code in RETRIABLE_TXN_ERRORS else result
+            result = self.produce(topic, batch, partition, version=version)
+            return None if result.error_code in retriable_errors else result
 
         return eventually(attempt, what="completion of the previous transaction")
 

@@ -55,13 +55,13 @@ def test_produce_to_partition_not_in_transaction(pair: BrokerPair, unique: str, 
         added_offset = producer.send(unique, "b", partition=1, version=version)
         end_code = producer.end(commit=True)
         wait_for_markers(client, unique, 1)
-
-        def send_late() -> Struct | None:
-            """Produce once the coordinator has completed the transaction, shortly after the marker."""
-            result = producer.produce(unique, producer.batch("c", sequence=1), 1, version=version)
-            return None if result.error_code in (NOT_ENOUGH_REPLICAS, CONCURRENT_TRANSACTIONS) else result
-
-        late = eventually(send_late, what="end of the transaction")
+        late = producer.produce_with_retries(
+            unique,
+            producer.batch("c", sequence=1),
+            1,
+            version=version,
+            retriable_errors=(NOT_ENOUGH_REPLICAS, CONCURRENT_TRANSACTIONS),
+        )
         return (
             [
                 (item.error_code, item.base_offset, _error_message(item))
