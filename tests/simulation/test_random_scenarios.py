@@ -12,8 +12,6 @@ from tests.support.postgres import find_program
 
 CI_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
-SHARD_COUNT = 8
-"""Keeps each test far below its timeout while other tests use the same cores."""
 
 
 def run_simulator(*arguments: object) -> None:
@@ -27,10 +25,10 @@ def test_single_node() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.parametrize("shard", range(SHARD_COUNT))
-def test_fixed_seeds(shard: int) -> None:
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_fixed_seed(seed: int) -> None:
     find_program("initdb")
-    run_simulator("--seed", *CI_SEEDS[shard::SHARD_COUNT])
+    run_simulator("--seed", seed)
 
 
 @pytest.mark.external
