@@ -6,7 +6,7 @@ import multiprocessing
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import zip_longest
 from multiprocessing.connection import Connection, wait
 
@@ -40,8 +40,9 @@ def run_seeds(seeds: Sequence[int], options: Options, job_count: int) -> Iterato
                     busy.remove(pipe)
                 yield result
     except BaseException:
-        for worker in workers.values():
+        for pipe, worker in workers.items():
             worker.terminate()
+            pipe.close()  # Python discards the exception of a signal handler that runs during a fork
         raise
     finally:
         for worker in workers.values():
@@ -52,7 +53,7 @@ def _work(pipe: Connection, options: Options) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent responds with SIGTERM
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     timeout_s = REAL_TIMEOUT_S + options.duration_s / 10
-    with closing(Runner()) as runner:
+    with closing(Runner()) as runner, suppress(EOFError, ConnectionError):  # the parent has closed the pipe
         try:
             while (seed := pipe.recv()) is not None:
                 pipe.send(runner.run(seed, lambda each: Scenario(each, options).run(), timeout_s=timeout_s))
