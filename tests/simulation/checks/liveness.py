@@ -213,7 +213,7 @@ class Liveness(Check):
         if await self._probe_services():
             self.count("liveness: served during a fault that lasted beyond its deadline")
 
-    def _find_healthy_nodes(self, service: Service) -> list[Node]:
+    def find_healthy_nodes(self, service: Service) -> list[Node]:
         impairments = self.scenario.impairments
         return [node for node in self.simulation.nodes if not node.is_held and not impairments[node.host, service]]
 
@@ -244,7 +244,7 @@ class Liveness(Check):
     async def _probe(self, service: Service, *probes: Callable[[int], Awaitable[object]]) -> bool:
         """Retry each probe until it succeeds. Return False if no broker is healthy."""
         started_s, remaining = self.simulation.now_s, list(probes)
-        while remaining and (nodes := self._find_healthy_nodes(service)):
+        while remaining and (nodes := self.find_healthy_nodes(service)):
             attempted_s = self.simulation.now_s
             try:
                 await remaining[0](self.rng.choice(nodes).id)
@@ -276,7 +276,7 @@ class Liveness(Check):
         return max(deadlines_s)
 
     async def _check_health(self, _: int) -> None:
-        for node in self._find_healthy_nodes(Service.HEALTH):
+        for node in self.find_healthy_nodes(Service.HEALTH):
             if report := await read_health(node):
                 raise Retriable(f"{node.name} reports {report!r}")
 

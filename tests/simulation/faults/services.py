@@ -127,10 +127,12 @@ class ServiceFault(Fault):
 
     async def lose_replies(self, routes: Sequence[Route]) -> None:
         """Reset connections instead of delivering some of the responses."""
-        probability = self.rng.choice((0.02, 0.1, 0.3))
+        await self._lose_packets(routes, self.rng.choice((0.02, 0.1, 0.3)), is_request=False)
 
+    async def _lose_packets(self, routes: Sequence[Route], probability: float, *, is_request: bool) -> None:
         def lose(sock: Socket) -> None:
-            if not sock.is_accepted and _get_route(sock) in routes and self.rng.random() < probability:
+            caller = sock.peer if is_request else sock
+            if not caller.is_accepted and _get_route(caller) in routes and self.rng.random() < probability:
                 sock.discard_input()
                 sock.reset()
 
@@ -229,6 +231,23 @@ class PeerFault(ServiceFault):
         peers = [node.host for node in self.simulation.nodes if node.host != host]
         peers = self.rng.sample(peers, self.rng.randint(1, len(peers)))
         return [route for peer in peers for route in (Route(host, peer), Route(peer, host))]
+
+
+class FlakyPeerFault(PeerFault):
+    """Some requests between brokers fail, for long enough that transactions begin and then lose their markers.
+
+    An outage rarely meets a marker, because no transaction can begin during it.
+    """
+
+    name = "flaky-peer"
+    probability = 0.4
+    kinds = ("lose_requests",)
+
+    async def lose_requests(self, routes: Sequence[Route]) -> None:
+        await self._lose_packets(routes, 0.25, is_request=True)
+
+    async def hold(self) -> None:
+        await asyncio.wait([self.scenario.repair_requested], timeout=self.rng.uniform(5, 20))
 
 
 class ClientFault(ServiceFault):

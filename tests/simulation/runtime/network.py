@@ -156,6 +156,10 @@ class Socket:
     def is_sending(self) -> bool:
         return bool(self._output)
 
+    @property
+    def is_retransmitting(self) -> bool:
+        return self.is_sending and self._retransmission_count > 0
+
     def _get_free_bytes(self) -> int:
         return self._network.window_bytes - self._output_bytes - len(self.peer._input)
 

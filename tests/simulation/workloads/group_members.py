@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import struct
 from collections.abc import Collection, Iterable
@@ -14,6 +15,10 @@ from tests.simulation.runtime.kernel import Violation
 from tests.support.wire import Struct
 
 SESSION_TIMEOUT_MS = 8_000
+SESSION_PROPERTIES = {
+    "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
+    "group.consumer.min.session.timeout.ms": SESSION_TIMEOUT_MS,
+}
 MEMBERSHIP_RETRIABLE_ERRORS = COORDINATOR_ERRORS - {ErrorCode.REQUEST_TIMED_OUT}
 LEAVE_EPOCH, STATIC_LEAVE_EPOCH = -1, -2
 
@@ -273,6 +278,9 @@ class ConsumerMember(Member):
             topics = response.assignment.topic_partitions
             self._topic_id = topics[0].topic_id if topics else b""
             indexes = [index for topic in topics for index in topic.partitions]
+        if self.claims.keys() - indexes and self.client.rng.random() < 0.7:
+            # A slow rebalance listener keeps the revoked partitions, possibly while the coordinator is loaded again.
+            await asyncio.sleep(self._lease_end_s - self._simulation.now_s)
         is_changed = set(indexes) != set(self.claims)
         self._confirm(indexes, sent_s)
         if is_changed and self.client.rng.random() < 0.7:

@@ -15,6 +15,7 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.committed_offsets import RETRIABLE_ERRORS, Commit, CommittedOffsets
 from tests.simulation.workloads.coordinators import CoordinatorWorkload
 from tests.simulation.workloads.group_members import (
+    SESSION_PROPERTIES,
     SESSION_TIMEOUT_MS,
     ClassicMember,
     ConsumerMember,
@@ -53,8 +54,7 @@ class GroupWorkload(CoordinatorWorkload):
     def draw_properties(self) -> dict[str, object]:
         return super().draw_properties() | {
             "group.initial.rebalance.delay.ms": self.rng.choice((0, 3_000)),
-            "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
-            "group.consumer.min.session.timeout.ms": SESSION_TIMEOUT_MS,
+            **SESSION_PROPERTIES,
         }
 
     async def set_up(self) -> None:

@@ -1,0 +1,40 @@
+"""Checks that requests to other brokers have a deadline.
+
+Clients rarely notice a missing one, because a restart, a failover or the repair of the network soon ends the request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.simulation.faults.services import Route, find_sockets
+from tests.simulation.plugins import Check, Service
+from tests.simulation.runtime.kernel import Violation
+from tests.simulation.runtime.network import Socket
+
+MAX_SILENCE_S = 10.0
+"""Twice the timeout of a request."""
+
+
+class PeerDeadlines(Check):
+    name = "peer-deadlines"
+
+    def is_applicable(self) -> bool:
+        return self.scenario.topology.cluster_size > 1
+
+    async def run(self) -> None:
+        silent_since_s: dict[Socket, float] = {}
+        while not self.scenario.is_ending or silent_since_s:
+            await (asyncio.sleep(1) if silent_since_s else self.think(1))
+            now_s = self.simulation.now_s
+            silent_since_s = {sock: silent_since_s.get(sock, now_s) for sock in self._find_silent_sockets()}
+            for sock, since_s in silent_since_s.items():
+                if now_s - since_s > MAX_SILENCE_S:
+                    raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
+
+    def _find_silent_sockets(self) -> list[Socket]:
+        """Only a healthy broker is sure to run its timers."""
+        callers = self.scenario.liveness.find_healthy_nodes(Service.REQUESTS)
+        routes = [Route(caller.host, server.host) for caller in callers for server in self.simulation.nodes]
+        sockets = find_sockets(self.simulation.network, routes)
+        return [sock for sock in sockets if sock.is_retransmitting]
