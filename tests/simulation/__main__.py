@@ -118,16 +118,17 @@ def main() -> int:
             if result.failure:
                 report_failure(result, options)
             elif arguments.timeline:
-                save_timeline(result)
+                print(f"  timeline: {save_timeline(result)}")
             else:  # an earlier failure's timeline would be misleading
                 (TIMELINE_DIRECTORY / f"{result.seed}.log").unlink(missing_ok=True)
     print_summary(results, counts)
     required = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
     required += REQUIRED_COUNTS if arguments.require_rare_paths else ()
-    if unreached := [name for name in required if not counts[name]]:
+    failed_seeds = sorted(result.seed for result in results if result.failure)
+    unreached = [name for name in required if not counts[name]]
+    if unreached and not failed_seeds:  # a failure ends a scenario before its current faults are counted
         print(f"never reached: {', '.join(unreached)}")
     difference_count = check_determinism(results, options, arguments.jobs) if arguments.check_determinism else 0
-    failed_seeds = sorted(result.seed for result in results if result.failure)
     print(f"{len(seeds) - len(failed_seeds)} seeds passed, {len(failed_seeds)} failed", *failed_seeds)
     return 1 if failed_seeds or difference_count or unreached else 0
 

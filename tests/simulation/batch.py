@@ -6,7 +6,7 @@ import multiprocessing
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import zip_longest
 from multiprocessing.connection import Connection, wait
 
@@ -42,7 +42,9 @@ def run_seeds(seeds: Sequence[int], options: Options, job_count: int) -> Iterato
     except BaseException:
         for pipe, worker in workers.items():
             worker.terminate()
-            pipe.close()  # Python discards the exception of a signal handler that runs during a fork
+            # Python discards the exception of a signal handler that runs during a fork. Such a worker exits when it
+            # fails to send its result.
+            pipe.close()
         raise
     finally:
         for worker in workers.values():
@@ -53,7 +55,7 @@ def _work(pipe: Connection, options: Options) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent responds with SIGTERM
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     timeout_s = REAL_TIMEOUT_S + options.duration_s / 10
-    with closing(Runner()) as runner, suppress(EOFError, ConnectionError):  # the parent has closed the pipe
+    with closing(Runner()) as runner:
         try:
             while (seed := pipe.recv()) is not None:
                 pipe.send(runner.run(seed, lambda each: Scenario(each, options).run(), timeout_s=timeout_s))

@@ -157,7 +157,7 @@ class Client:
                         lambda: Connection(self.name, node_id, self.simulation), host, PORT, local_addr=(self.host, 0)
                     )
             except OSError as error:
-                raise Retriable(f"connecting to broker {node_id}: {error or 'no response'}") from None
+                raise Retriable(f"connecting to broker {node_id}: {str(error) or 'no response'}") from None
             self._connections[node_id] = connection
         return connection
 

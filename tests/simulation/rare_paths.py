@@ -48,8 +48,13 @@ RARE_PATHS = (
     "static member replaced",
 )
 """Each is the beginning of a log event."""
-REQUIRED_COUNTS = (*RARE_PATHS, "liveness: served during a fault that lasted beyond its deadline")
-"""Without the last one, no broker would have had to serve during a fault."""
+REQUIRED_COUNTS = (
+    *RARE_PATHS,
+    # Without these situations, a check would pass vacuously.
+    "abandoned-groups: member joined",
+    "liveness: served during a fault that lasted beyond its deadline",
+    "peer-timeouts: silent connection",
+)
 
 
 def count_rare_paths(events: Iterable[Event]) -> Counter[str]:

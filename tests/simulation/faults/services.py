@@ -236,11 +236,12 @@ class PeerFault(ServiceFault):
 class FlakyPeerFault(PeerFault):
     """Some requests between brokers fail, for long enough that transactions begin and then lose their markers.
 
-    An outage rarely meets a marker, because no transaction can begin during it.
+    Markers are rarely in flight during an outage, because no transaction can begin during it.
     """
 
     name = "flaky-peer"
     probability = 0.4
+    weight = 2.0
     kinds = ("lose_requests",)
 
     async def lose_requests(self, routes: Sequence[Route]) -> None:

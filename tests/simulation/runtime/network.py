@@ -158,7 +158,8 @@ class Socket:
 
     @property
     def is_retransmitting(self) -> bool:
-        return self.is_sending and self._retransmission_count > 0
+        """Whether data, as opposed to only the end of the stream, is being dropped."""
+        return self.is_sending and self._output_bytes > 0 and self._retransmission_count > 0
 
     def _get_free_bytes(self) -> int:
         return self._network.window_bytes - self._output_bytes - len(self.peer._input)

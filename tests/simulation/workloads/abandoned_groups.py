@@ -35,7 +35,8 @@ class AbandonedGroupsWorkload(Workload):
                 member = self.rng.choice(list(DESCRIBE_REQUESTS))(client, group, self.rng.choice((None, "static")))
                 self._members.append(member)
                 await member.heartbeat()
-                self.count("abandoned group")
+                if member.epoch > 0:
+                    self.count("abandoned-groups: member joined")
             await self.think(3)
 
     async def verify(self) -> None:
@@ -49,5 +50,6 @@ class AbandonedGroupsWorkload(Workload):
             if row.members:
                 raise Retriable(f"the crashed member is still in {name}")
 
+        deadline_s = self.simulation.now_s + EXPIRATION_TIMEOUT_S
         for member in self._members:
-            await client.retry(partial(check_removed, member), timeout_s=EXPIRATION_TIMEOUT_S)
+            await client.retry(partial(check_removed, member), timeout_s=deadline_s - self.simulation.now_s)

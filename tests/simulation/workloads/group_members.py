@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import struct
 from collections.abc import Collection, Iterable
@@ -107,12 +106,14 @@ class Member:
         now_s, added = self._simulation.now_s, [index for index in indexes if index not in self.claims]
         if added or len(indexes) != len(self.claims):
             self._record(f"owns {sorted(indexes)} as {self.member_id} with epoch {self.epoch}")
-        self.former_claims |= {index: claim for index, claim in self.claims.items() if index not in indexes}
+        revoked = {index: claim for index, claim in self.claims.items() if index not in indexes}
+        self.former_claims |= revoked
         self.claims = {index: self.claims.get(index) or Claim(now_s) for index in sorted(indexes)}
         for claim in self.claims.values():
             claim.member_id, claim.epoch = self.member_id, self.epoch
         self._check_not_superseded(indexes, sent_s, "a heartbeat")
-        if self.instance_id is None or not (self.group.is_migrating or isinstance(self, ClassicMember)):
+        has_lease = self.instance_id is None or not (self.group.is_migrating or isinstance(self, ClassicMember))
+        if has_lease and not revoked:  # an earlier heartbeat may have started the rebalance timeout
             self._lease_end_s = sent_s + 0.9 * min(SESSION_TIMEOUT_MS, self._rebalance_timeout_ms) / 1000
         for other in self.group.members:
             for index in added:
@@ -247,6 +248,8 @@ class ConsumerMember(Member):
         super().__init__(client, group, instance_id)
         self.member_id = client.name
         self._topic_id = b""
+        self._assigned: list[int] = []
+        self._has_slow_listener = client.rng.random() < 0.5
         self._sent: dict[str, Any] = {}
         self._subscription = {
             "rebalance_timeout_ms": self._rebalance_timeout_ms,
@@ -267,22 +270,22 @@ class ConsumerMember(Member):
         response = await self._send(self.epoch, {key: value for key, value in fields.items() if sent.get(key) != value})
         if response.error_code:
             self._release(ErrorCode(response.error_code).name)
-            self.epoch = 0
+            self.epoch, self._assigned = 0, []
             if self.group.is_migrating:  # an empty group that changes its type repeats its epochs
                 self.former_claims.clear()
             return
         if response.member_epoch < self.epoch:
             raise Violation(f"the epoch of {self.client.name} went from {self.epoch} to {response.member_epoch}")
-        self._sent, self.epoch, indexes = fields, response.member_epoch, list(self.claims)
+        self._sent, self.epoch = fields, response.member_epoch
         if response.assignment is not None:
             topics = response.assignment.topic_partitions
-            self._topic_id = topics[0].topic_id if topics else b""
-            indexes = [index for topic in topics for index in topic.partitions]
-        if self.claims.keys() - indexes and self.client.rng.random() < 0.7:
-            # A slow rebalance listener keeps the revoked partitions, possibly while the coordinator is loaded again.
-            await asyncio.sleep(self._lease_end_s - self._simulation.now_s)
-        is_changed = set(indexes) != set(self.claims)
-        self._confirm(indexes, sent_s)
+            self._topic_id = topics[0].topic_id if topics else self._topic_id
+            self._assigned = [index for topic in topics for index in topic.partitions]
+        is_revoking = bool(self.claims.keys() - self._assigned)
+        if is_revoking and self._has_slow_listener and self._simulation.now_s < self._lease_end_s:
+            return  # until its rebalance listener returns, a member keeps its partitions, commits and sends heartbeats
+        is_changed = set(self._assigned) != set(self.claims)
+        self._confirm(self._assigned, sent_s)
         if is_changed and self.client.rng.random() < 0.7:
             await self.heartbeat()
 

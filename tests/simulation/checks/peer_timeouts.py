@@ -1,6 +1,6 @@
-"""Checks that requests to other brokers have a deadline.
+"""Checks that requests to other brokers have a timeout.
 
-Clients rarely notice a missing one, because a restart, a failover or the repair of the network soon ends the request.
+Clients rarely notice a missing timeout, because a restart, a failover or a repair soon ends the request.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.runtime.network import Socket
 
 MAX_SILENCE_S = 10.0
-"""Twice the timeout of a request."""
+"""Twice the timeout of a request. The console's requests have a longer one, but are not simulated."""
 
 
-class PeerDeadlines(Check):
-    name = "peer-deadlines"
+class PeerTimeouts(Check):
+    name = "peer-timeouts"
 
     def is_applicable(self) -> bool:
         return self.scenario.topology.cluster_size > 1
@@ -29,6 +29,8 @@ class PeerDeadlines(Check):
             now_s = self.simulation.now_s
             silent_since_s = {sock: silent_since_s.get(sock, now_s) for sock in self._find_silent_sockets()}
             for sock, since_s in silent_since_s.items():
+                if since_s == now_s:
+                    self.count("peer-timeouts: silent connection")
                 if now_s - since_s > MAX_SILENCE_S:
                     raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
 
@@ -37,4 +39,4 @@ class PeerDeadlines(Check):
         callers = self.scenario.liveness.find_healthy_nodes(Service.REQUESTS)
         routes = [Route(caller.host, server.host) for caller in callers for server in self.simulation.nodes]
         sockets = find_sockets(self.simulation.network, routes)
-        return [sock for sock in sockets if sock.is_retransmitting]
+        return [sock for sock in sockets if sock.is_retransmitting or sock.peer.is_retransmitting]
