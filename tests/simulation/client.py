@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.node import PORT
 from tests.simulation.runtime.kernel import Violation
+from tests.simulation.runtime.network import Socket
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
 from tests.support import wire
 from tests.support.history.model import Partition
@@ -77,6 +78,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
+        self.broker_socket: Socket = transport._sock.peer
 
     def data_received(self, data: bytes) -> None:
         self._input += data

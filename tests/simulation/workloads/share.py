@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Client, Connection, Retriable, check_error
@@ -75,6 +75,19 @@ class RecordHistory:
         return len(self.deliveries) in self.leaderships.values()
 
 
+class LostFetch(NamedTuple):
+    """A ShareFetch request without a response, which may have acquired records."""
+
+    connection: Connection
+    sent_s: float
+    failed_s: float
+
+    @property
+    def expired_s(self) -> float:
+        """The end of its wait for records. TCP may deliver a request long after its client has disconnected."""
+        return max(self.failed_s, self.connection.broker_socket.last_read_s) + FETCH_WAIT_MS / 1000
+
+
 class ShareWorkload(Workload):
     name = "share"
 
@@ -92,7 +105,7 @@ class ShareWorkload(Workload):
         self._histories: list[RecordHistory] = []  # by offset
         self._completed_offsets: set[int] = set()  # whose acceptance or rejection has been confirmed
         self._start_offset = 0  # the highest that the share coordinator has reported
-        self._lost_fetches: list[tuple[float, float]] = []  # the period in which each may have acquired records
+        self._lost_fetches: list[LostFetch] = []
         self._member_ids = (f"member-{number}" for number in itertools.count())
         self._is_drained, epoch = False, 0
         await client.create_topic(TOPIC, 1, {"retention.ms": -1, "internal.segment.bytes": 2_000})
@@ -222,7 +235,7 @@ class ShareWorkload(Workload):
         try:
             response = await self._request(session, "share_fetch", {}, **limits, share_acquire_mode=mode)
         except Retriable:
-            self._lost_fetches.append((requested_s, self.simulation.now_s + FETCH_WAIT_MS / 1000))
+            self._lost_fetches.append(LostFetch(session.connection, requested_s, self.simulation.now_s))
             raise
         rows = [row for topic in response.responses for row in topic.partitions]
         for row in (response, *rows):
@@ -299,4 +312,4 @@ class ShareWorkload(Workload):
 
     def _count_lost_fetches(self, start_s: float, end_s: float) -> int:
         """Return the number of fetches without a response that the broker may have served in a period."""
-        return sum(sent_s < end_s and start_s < failed_s for sent_s, failed_s in self._lost_fetches)
+        return sum(fetch.sent_s < end_s and start_s < fetch.expired_s for fetch in self._lost_fetches)
