@@ -308,6 +308,8 @@ class DatabaseFailover(DatabaseServerFault):
     """Promotes the synchronous standby. The old primary returns as a standby, or never."""
 
     name = "database-failover"
+    probability = 0.8
+    weight = 3.0
 
     def is_applicable(self) -> bool:
         return self.scenario.topology.database_host_count > 1
