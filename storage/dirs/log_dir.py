@@ -246,6 +246,15 @@ class LogDir:
         except OSError as error:
             raise StorageFailure(f"cannot sync {self.path}: {error}", self.path) from error
 
+    def sync_partition_dir(self, path: str) -> None:
+        """Fsync a partition directory, unless it has been renamed or deleted. Blocks and raises like `sync`."""
+        try:
+            self._fs.sync_dir(path)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise StorageFailure(f"cannot sync {path}: {error}", path) from error
+
     def init_meta_properties(self, cluster_id: str, node_id: int, rng: Rng) -> None:
         """Set the directory's cluster ID, node ID and directory ID in memory.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
@@ -21,6 +22,7 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import read_log
 
 NAME = f"{TOPIC}-0"
+METADATA_LOG = "__cluster_metadata-0"
 
 
 @pytest.fixture(autouse=True)
@@ -222,3 +224,28 @@ def test_an_empty_duplicate_does_not_replace_the_copy_of_a_move(
         assert await read_log(broker.prober.client, (TOPIC, 0), is_committed=False)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("simulation_seed", range(6))
+def test_a_new_log_is_served_after_a_power_failure_during_its_move(
+    simulate: Callable[..., Result], simulation_seed: int
+) -> None:
+    """The seed decides which of the unsynced files survive."""
+
+    async def scenario(simulation: Simulation) -> None:
+        broker = Broker(simulation)
+        await broker.start()
+        await broker.create(1)
+        await asyncio.sleep(1)  # the creation's own changes of the metadata log must not cause the crash
+        crash = asyncio.create_task(crash_at_file_operation(broker.node, broker.node.power_off, METADATA_LOG, 0))
+        with suppress(Retriable):
+            await broker.move(2)
+        assert await crash  # before the commit of the new assignment
+        assert broker.list_suffixes(2) == ["future"]
+
+        broker.node.power_on()
+        await broker.start()
+        await broker.write()
+        await simulation.wait_until(lambda: broker.list_suffixes(2) == ["0"], 15, "the move completes")
+
+    simulate(scenario, simulation_seed)

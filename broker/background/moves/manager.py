@@ -138,6 +138,7 @@ class AlterLogDirsManager:
         self._partitions = partitions
         self._cleaner = cleaner
         self._checkpoints = checkpoints
+        self._executors = executors
         self._creator = FutureLogCreator(logs, executors)
         self._step_runner = CopyStepRunner(executors)
         self._dir_syncer = LogDirSyncer(executors)
@@ -293,7 +294,7 @@ class AlterLogDirsManager:
             await self._checkpoints.checkpoint_dir(log_dir)
         try:
             if (source := self._logs.dir_for_partition(partition.tp)) is not None:
-                await unless_stalled(partial(self._sync_source, source), source.disk)
+                await unless_stalled(partial(self._sync_source, source, partition.log), source.disk)
             return await self._creator.create(partition.tp, log_dir, partition.log.config)
         except LogClosed as error:
             raise self._unavailable_error(partition, log_dir) from error
@@ -301,9 +302,14 @@ class AlterLogDirsManager:
             self._partitions.handle_storage_failure(failure)
             raise
 
-    async def _sync_source(self, source: LogDir) -> None:
-        """Make the rename that ended the previous move durable, or a power failure could leave two future logs."""
+    async def _sync_source(self, source: LogDir, log: PartitionLog) -> None:
+        """Make the directory entries of the source log durable before its future log exists.
+
+        A power failure could otherwise lose the files of a log that was never flushed, and leave only an incomplete
+        copy. It could also undo the rename that ended the previous move, and leave two future logs.
+        """
         try:
+            await self._executors.run_io(source.path, partial(source.sync_partition_dir, log.path))
             await self._dir_syncer.sync(source)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting
