@@ -114,7 +114,7 @@ class Socket:
             forgotten it. Setting it on either end is sufficient.
         on_first_loss: Called when a packet of an open socket is dropped that is not a retransmission.
         is_accepted: Whether this is the server's end.
-        last_read_s: When the owner last read data.
+        last_used_s: When the owner last read data or tried to send any.
     """
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, 0
@@ -131,7 +131,7 @@ class Socket:
         self.is_silenced = False
         self.is_accepted = False
         self.is_closed = False
-        self.last_read_s = 0.0
+        self.last_used_s = 0.0
         self._backlog: deque[Socket] | None = None  # set while listening
         self._input = bytearray()
         self._has_eof = False
@@ -231,7 +231,7 @@ class Socket:
             was_full = not self.peer.is_writable
             data = bytes(self._input[:size])
             del self._input[:size]
-            self.last_read_s = self._kernel.now_s
+            self.last_used_s = self._kernel.now_s
             if was_full:
                 self.peer.on_change(self.peer)
             return data
@@ -247,6 +247,7 @@ class Socket:
         return len(data)
 
     def send(self, data: Any, flags: int = 0) -> int:
+        self.last_used_s = self._kernel.now_s
         if self._error_code or self.is_closed:
             raise build_os_error(self._error_code or errno.EBADF)
         if (free_bytes := self._get_free_bytes()) <= 0:

@@ -84,8 +84,11 @@ class LostFetch(NamedTuple):
 
     @property
     def expired_s(self) -> float:
-        """The end of its wait for records. TCP may deliver a request long after its client has disconnected."""
-        return max(self.failed_s, self.connection.broker_socket.last_read_s) + FETCH_WAIT_MS / 1000
+        """The end of its wait for records, which is only known once all faults have ended.
+
+        Long after the client has disconnected, TCP may deliver the request, or a suspended broker may complete it.
+        """
+        return max(self.failed_s, self.connection.broker_socket.last_used_s) + FETCH_WAIT_MS / 1000
 
 
 class ShareWorkload(Workload):
