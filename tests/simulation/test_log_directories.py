@@ -226,11 +226,10 @@ def test_an_empty_duplicate_does_not_replace_the_copy_of_a_move(
     simulate(scenario)
 
 
-@pytest.mark.parametrize("simulation_seed", range(6))
 def test_a_new_log_is_served_after_a_power_failure_during_its_move(
-    simulate: Callable[..., Result], simulation_seed: int
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The seed decides which of the unsynced files survive."""
+    monkeypatch.setattr(disk_module, "TOTAL_LOSS_PROBABILITY", 1)
 
     async def scenario(simulation: Simulation) -> None:
         broker = Broker(simulation)
@@ -248,4 +247,4 @@ def test_a_new_log_is_served_after_a_power_failure_during_its_move(
         await broker.write()
         await simulation.wait_until(lambda: broker.list_suffixes(2) == ["0"], 15, "the move completes")
 
-    simulate(scenario, simulation_seed)
+    simulate(scenario)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
@@ -38,7 +38,8 @@ from odradek.broker.runtime.batching import BatchingJob
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.config.views import AlterLogDirsConfig, LogConfig
+from odradek.config.views import AlterLogDirsConfig
+from odradek.storage.dirs.future_logs import FutureLogCreation
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.registry import FutureLog
@@ -59,29 +60,29 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class _CreateRequest(NamedTuple):
-    tp: TopicPartition
-    config: LogConfig
-
-
 class FutureLogCreator:
     """Creates future logs. Concurrent requests for a directory share one thread and one directory fsync."""
 
     def __init__(self, logs: LogManager, executors: Executors) -> None:
         self._logs = logs
         self._executors = executors
-        self._batchers: dict[LogDir, BatchingJob[_CreateRequest, FutureLog]] = {}
+        self._batchers: dict[LogDir, BatchingJob[PartitionLog, FutureLog]] = {}
 
-    async def create(self, tp: TopicPartition, log_dir: LogDir, config: LogConfig) -> FutureLog:
+    async def create(self, source_log: PartitionLog, log_dir: LogDir) -> FutureLog:
         """Create a future log and make its directory entry durable. Raises like LogManager.plan_future_log."""
         batcher = self._batchers.get(log_dir)
         if batcher is None:
             batcher = self._batchers[log_dir] = BatchingJob("creations", partial(self._run, log_dir))
-        return await batcher(_CreateRequest(tp, config))
+        return await batcher(source_log)
 
-    async def _run(self, log_dir: LogDir, requests: Sequence[_CreateRequest]) -> Sequence[FutureLog | StorageError]:
+    def _plan(self, source_log: PartitionLog, log_dir: LogDir) -> FutureLogCreation:
+        if self._logs.logs.get(source_log.tp) is not source_log:  # the topic has been deleted, and possibly recreated
+            raise LogClosed(str(source_log.tp))
+        return self._logs.plan_future_log(source_log.tp, log_dir, source_log.config)
+
+    async def _run(self, log_dir: LogDir, source_logs: Sequence[PartitionLog]) -> Sequence[FutureLog | StorageError]:
         # The batch registers the logs, because a caller may be cancelled while its log is being created.
-        plans = [_attempt(partial(self._logs.plan_future_log, tp, log_dir, config)) for tp, config in requests]
+        plans = [_attempt(partial(self._plan, source_log, log_dir)) for source_log in source_logs]
 
         def create_all() -> tuple[list[PartitionLog | StorageError], StorageError | None]:
             logs = [plan if isinstance(plan, StorageError) else _attempt(plan.run) for plan in plans]
@@ -295,7 +296,7 @@ class AlterLogDirsManager:
         try:
             if (source := self._logs.dir_for_partition(partition.tp)) is not None:
                 await unless_stalled(partial(self._sync_source, source, partition.log), source.disk)
-            return await self._creator.create(partition.tp, log_dir, partition.log.config)
+            return await self._creator.create(partition.log, log_dir)
         except LogClosed as error:
             raise self._unavailable_error(partition, log_dir) from error
         except StorageFailure as failure:
@@ -309,7 +310,8 @@ class AlterLogDirsManager:
         copy. It could also undo the rename that ended the previous move, and leave two future logs.
         """
         try:
-            await self._executors.run_io(source.path, partial(source.sync_partition_dir, log.path))
+            if not log.recovery_point:  # any completed flush has synced the partition directory
+                await self._executors.run_io(source.path, partial(source.sync_partition_dir, log.path))
             await self._dir_syncer.sync(source)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting

@@ -24,6 +24,8 @@ from tests.support.sim.crash_fs import CrashFS, Directory, Entry, Inode
 
 BLOCK_BYTES = 4096
 MAX_CACHED_OPERATION_S = 20e-6
+TOTAL_LOSS_PROBABILITY = 0.5
+"""The probability that a power failure keeps none of the unsynced changes."""
 DIRECTORY_GROWTH_PROBABILITY = 0.3
 MAX_PENDING_CHANGES = 1000
 """The kernel writes a file back once it has this many changes. This bounds the simulator's memory."""
@@ -144,7 +146,7 @@ class Disk:
 
     def lose_power(self) -> None:
         """Keep none or a random part of the unsynced changes. The machine's processes must be dead."""
-        if self._rng.random() < 0.5:
+        if self._rng.random() < TOTAL_LOSS_PROBABILITY:
             _discard_unsynced(self.files.find(self.path))
         self.files.lose_power(self._rng)
         self.used_bytes = 0

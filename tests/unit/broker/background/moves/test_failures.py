@@ -46,11 +46,12 @@ async def test_future_log_deletion_waits_for_running_step(harness: LogDirMoveHar
 @pytest.mark.parametrize(
     "recreate_in", [None, 0, 1], ids=["not recreated", "recreated", "recreated in the destination"]
 )
+@pytest.mark.parametrize("blocked", [0, 1], ids=["during the fsync of the source", "during the creation"])
 async def test_topic_deleted_before_future_log_is_created(
-    harness: LogDirMoveHarness, paths: list[Path], recreate_in: int | None
+    harness: LogDirMoveHarness, paths: list[Path], recreate_in: int | None, blocked: int
 ) -> None:
     partition = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool == str(paths[1])
+    harness.executors.is_blocked = lambda pool: pool == str(paths[blocked])
     await harness.moves.start()
     request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[1])))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -63,6 +64,9 @@ async def test_topic_deleted_before_future_log_is_created(
         await request
     assert not harness.logs.future_logs and not harness.moves.active_moves()
     assert cleaner_pause_count(harness, "t") == 0
+    assert harness.host.failed_dirs == []
+    if blocked == 0:  # the log of a recreated topic has not been synced, so it must not even get a future log briefly
+        assert normalized_dir_names(paths[1]) == (["t-0"] if recreate_in == 1 else [])
     if recreate_in is not None:
         await harness.moves.alter(partition.tp, str(paths[2]))
         await harness.run_until(lambda: not harness.moves.active_moves())

@@ -22,6 +22,7 @@ class FakeDisk:
     path = "/disk"
 
     def __init__(self) -> None:
+        self.logs = {tp: SimpleNamespace(tp=tp, config=LogConfig()) for tp in TPS}
         self.calls: list[str] = []
         self.failures: dict[TopicPartition, Exception] = {}
         self.sync_failure: StorageFailure | None = None
@@ -51,7 +52,7 @@ class FakeDisk:
 
 async def create(disk: FakeDisk) -> list[Any]:
     creator = FutureLogCreator(disk, disk)  # type: ignore[arg-type]
-    work = (creator.create(tp, disk, LogConfig()) for tp in TPS)  # type: ignore[arg-type]
+    work = (creator.create(disk.logs[tp], disk) for tp in TPS)  # type: ignore[arg-type]
     return await asyncio.gather(*work, return_exceptions=True)
 
 
@@ -82,5 +83,5 @@ async def test_unexpected_exception_does_not_affect_later_creations() -> None:
     disk.failures[TPS[0]] = AssertionError("injected failure")
     creator = FutureLogCreator(disk, disk)  # type: ignore[arg-type]
     with pytest.raises(AssertionError):
-        await creator.create(TPS[0], disk, LogConfig())  # type: ignore[arg-type]
-    assert (await creator.create(TPS[1], disk, LogConfig())).tp == TPS[1]  # type: ignore[arg-type]
+        await creator.create(disk.logs[TPS[0]], disk)  # type: ignore[arg-type]
+    assert (await creator.create(disk.logs[TPS[1]], disk)).tp == TPS[1]  # type: ignore[arg-type]
