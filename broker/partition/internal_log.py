@@ -19,10 +19,10 @@ from odradek.protocol.records.batch import parse_header, parse_prefix
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
+from odradek.storage.segment.region import FileRegion
 from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import AppendOrigin, TopicPartition
 
@@ -229,10 +229,10 @@ class InternalTopicLog:
             self._partitions.handle_storage_failure(failure)
             raise
         lost_aborts = hosted_partition.log.transactions.aborts_without_marker()
-        while offset < (log := hosted_partition.log).high_watermark:  # the log may be replaced between reads
+        while offset < hosted_partition.log.high_watermark:
             if hosted_partition.failure is not None:
                 raise hosted_partition.failure
-            data = await self._read(log, offset)
+            data = await self._read(hosted_partition, offset)
             # A read ends at damage. Without the marker, the producer's next commit would apply the aborted records.
             while lost_aborts and (not data or lost_aborts[0].last_offset < parse_prefix(data).base_offset):
                 yield _abort_marker(lost_aborts.pop(0))
@@ -240,24 +240,28 @@ class InternalTopicLog:
                 return
             last = find_last_batch(data)
             if last is None or last.last_offset < offset:
-                raise CorruptBatch(f"no complete batch at offset {offset} of {log.path}")
+                raise CorruptBatch(f"no complete batch at offset {offset} of {hosted_partition.log.path}")
             yield data[: last.start + last.size]
             offset = last.last_offset + 1
 
-    async def _read(self, log: PartitionLog, offset: int) -> bytes:
+    async def _read(self, hosted_partition: Partition, offset: int) -> bytes:
+        log = hosted_partition.log
+
+        def locate() -> FileRegion | None:
+            nonlocal log
+            log = hosted_partition.log  # a log directory move may replace it between two attempts
+            result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
+            return result.region
+
         try:
-            result = await retry_transient(
-                partial(
-                    log.read, offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True
-                )
-            )
-            if result.region is None:
+            region = await retry_transient(locate)
+            if region is None:
                 return b""
             try:
-                read = partial(result.region.read, log.config.read_buffer_cap_bytes)
+                read = partial(region.read, log.config.read_buffer_cap_bytes)
                 return await self._run_io(os.path.dirname(log.path), read)
             finally:
-                result.region.release()
+                region.release()
         except OSError as error:
             failure = StorageFailure(f"cannot read {log.path}: {error}", log.path)
             self._partitions.handle_storage_failure(failure)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from odradek.broker.partition.errors import UnknownPartition
+from odradek.broker.partition.internal_log import InternalTopicLog
 from tests.support.log_dir_moves import (
     CONFIG,
     LogDirMoveHarness,
@@ -71,6 +74,24 @@ async def test_topic_deleted_before_future_log_is_created(
         await harness.moves.alter(partition.tp, str(paths[2]))
         await harness.run_until(lambda: not harness.moves.active_moves())
         assert harness.logs.dir_for_partition(partition.tp) is harness.logs.dirs[2]
+
+
+async def test_coordinator_load_survives_a_move_while_it_waits_to_retry_a_read(
+    harness: LogDirMoveHarness, paths: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    partition = harness.create("t", paths[0])
+    expected = read_log_bytes(partition)
+
+    async def retry_after_move(read: Callable[[], Any]) -> Any:
+        await harness.moves.alter(partition.tp, str(paths[1]))
+        await harness.run_until(lambda: not harness.moves.active_moves())
+        return read()
+
+    monkeypatch.setattr(f"{InternalTopicLog.__module__}.retry_transient", retry_after_move)
+    await harness.moves.start()
+    log = InternalTopicLog("t", harness.host.manager, harness.executors.run_io)
+    assert b"".join([data async for data in log.scan(0)]) == expected
+    assert harness.log_dir_name(partition) == paths[1].name
 
 
 async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarness, paths: list[Path]) -> None:
