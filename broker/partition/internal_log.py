@@ -22,7 +22,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
-from odradek.storage.segment.region import FileRegion
+from odradek.storage.segment.region import Region
 from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import AppendOrigin, TopicPartition
 
@@ -247,7 +247,7 @@ class InternalTopicLog:
     async def _read(self, hosted_partition: Partition, offset: int) -> bytes:
         log = hosted_partition.log
 
-        def locate() -> FileRegion | None:
+        def locate() -> Region | None:
             nonlocal log
             log = hosted_partition.log  # a log directory move may replace it between two attempts
             result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
