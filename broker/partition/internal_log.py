@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
@@ -19,6 +19,7 @@ from odradek.protocol.records.batch import parse_header, parse_prefix
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
+from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
@@ -56,6 +57,10 @@ def _abort_marker(txn: AbortedTxn) -> bytes:
         base_offset=txn.last_offset,
     )
     return bytes(marker)
+
+
+def _plan_checks(partition: Partition) -> Iterator[SegmentCheck]:
+    return partition.log.plan_checks(lambda segment: not segment.is_trusted)
 
 
 class InternalTopicLog:
@@ -222,17 +227,14 @@ class InternalTopicLog:
         """
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
-        try:
-            for check in hosted_partition.log.plan_checks(lambda segment: not segment.is_trusted):
-                await run_check(check, partial(self._run_io, os.path.dirname(hosted_partition.log.path)))
-        except StorageFailure as failure:
-            self._partitions.handle_storage_failure(failure)
-            raise
-        lost_aborts = hosted_partition.log.transactions.aborts_without_marker()
+        lost_aborts = await self._check_segments(hosted_partition, offset)
         while offset < hosted_partition.log.high_watermark:
             if hosted_partition.failure is not None:
                 raise hosted_partition.failure
             data = await self._read(hosted_partition, offset)
+            if not data and any(_plan_checks(hosted_partition)):  # the read has found new damage
+                lost_aborts = await self._check_segments(hosted_partition, offset)
+                continue
             # A read ends at damage. Without the marker, the producer's next commit would apply the aborted records.
             while lost_aborts and (not data or lost_aborts[0].last_offset < parse_prefix(data).base_offset):
                 yield _abort_marker(lost_aborts.pop(0))
@@ -243,6 +245,21 @@ class InternalTopicLog:
                 raise CorruptBatch(f"no complete batch at offset {offset} of {hosted_partition.log.path}")
             yield data[: last.start + last.size]
             offset = last.last_offset + 1
+
+    async def _check_segments(self, hosted_partition: Partition, offset: int) -> list[AbortedTxn]:
+        """Check the untrusted segments, and return the aborts at or after `offset` whose marker is damaged."""
+
+        def find_lost_aborts() -> list[AbortedTxn]:
+            log = hosted_partition.log
+            return log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
+
+        try:
+            for check in _plan_checks(hosted_partition):
+                await run_check(check, partial(self._run_io, os.path.dirname(hosted_partition.log.path)))
+            return [txn for txn in await retry_transient(find_lost_aborts) if txn.last_offset >= offset]
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
+            raise
 
     async def _read(self, hosted_partition: Partition, offset: int) -> bytes:
         log = hosted_partition.log

@@ -22,7 +22,7 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskBusy, StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
@@ -306,6 +306,32 @@ async def test_internal_topic_scan_yields_only_complete_batches(
         await log.append(0, bytes(batch(b"v")))
     data = b"".join([chunk async for chunk in log.scan(0)])
     assert [header.base_offset for _, header in iter_batches(data)] == list(range(7))
+
+
+@pytest.mark.parametrize("is_disk_busy", [False, True])
+async def test_internal_topic_scan_continues_after_damage_that_it_finds(
+    hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch, is_disk_busy: bool
+) -> None:
+    monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", 1)  # the log then parses each header
+    hosted.logs.stats.request_check = lambda tp: None  # as with a scrubber, reads defer the checks of large segments
+    partition = hosted.create("__consumer_offsets", config=LogConfig(segment_bytes=1 << 20))
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
+    for _ in range(5):  # two in each segment
+        await log.append(0, bytes(batch(b"v" * 400_000)))
+    with open(f"{partition.log.path}/{2:020d}.log", "r+b") as file:
+        file.write(b"\xff" * 100)
+    failures = [DiskBusy()] if is_disk_busy else []
+    kind = type(partition.log.transactions)
+    find_aborts = kind.aborts_without_marker
+
+    def fail_once(transactions: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return find_aborts(transactions)
+
+    monkeypatch.setattr(kind, "aborts_without_marker", fail_once)
+    assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [0, 1, 3, 4]
+    assert not failures
 
 
 async def test_internal_topic_scan_starts_at_log_start_offset(hosted: PartitionHost) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -80,10 +81,10 @@ async def test_coordinator_load_survives_a_move_while_it_waits_to_retry_a_read(
     harness: LogDirMoveHarness, paths: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     partition = harness.create("t", paths[0])
-    expected = read_log_bytes(partition)
+    expected, destinations = read_log_bytes(partition), itertools.cycle(paths[1:])
 
     async def retry_after_move(read: Callable[[], Any]) -> Any:
-        await harness.moves.alter(partition.tp, str(paths[1]))
+        await harness.moves.alter(partition.tp, str(next(destinations)))
         await harness.run_until(lambda: not harness.moves.active_moves())
         return read()
 
@@ -91,7 +92,7 @@ async def test_coordinator_load_survives_a_move_while_it_waits_to_retry_a_read(
     await harness.moves.start()
     log = InternalTopicLog("t", harness.host.manager, harness.executors.run_io)
     assert b"".join([data async for data in log.scan(0)]) == expected
-    assert harness.log_dir_name(partition) == paths[1].name
+    assert harness.moves.completed_count >= 2  # one for the transaction indexes, and one for each read
 
 
 async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarness, paths: list[Path]) -> None:
