@@ -35,6 +35,11 @@ def batch(value: bytes = b"v") -> bytearray:
     return build_batch([(b"k", value)], timestamp=NOW_MS)
 
 
+def destroy_first_header(segment: Path) -> None:
+    with segment.open("r+b") as file:
+        file.write(b"\xff" * 100)
+
+
 def dirs_in(path: Path, suffix: str = "") -> list[str]:
     return sorted(entry.name for entry in path.iterdir() if entry.is_dir() and entry.name.endswith(suffix))
 
@@ -318,8 +323,7 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
     log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
     for _ in range(5):  # two in each segment
         await log.append(0, bytes(batch(b"v" * 400_000)))
-    with open(f"{partition.log.path}/{2:020d}.log", "r+b") as file:
-        file.write(b"\xff" * 100)
+    destroy_first_header(Path(partition.log.path, f"{2:020d}.log"))
     failures = [DiskBusy()] if is_disk_busy else []
     kind = type(partition.log.transactions)
     find_aborts = kind.aborts_without_marker
