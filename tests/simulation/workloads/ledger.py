@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tests.simulation.client import LEADER_ERRORS, Client, check_error
 from tests.simulation.runtime.kernel import Violation
@@ -26,6 +27,7 @@ class Ledger:
     """
 
     def __init__(self, simulation: Simulation, partition: Partition) -> None:
+        self._simulation = simulation
         self.partition = partition
         self.records: list[Record] = []
         self.sizes: list[int] = []
@@ -38,14 +40,25 @@ class Ledger:
     async def append(self, records: Sequence[Record], codec: int = batches.NONE) -> None:
         """Append one batch. Retries."""
         batch = await self._producer.enqueue(self.partition, records, codec=codec)
+        self._expect(records, len(batch.data))
+        sent_ms = self._simulation.now_ms()
+        await self._producer.flush()
+        has_restarted = not self._simulation.is_cluster and self._simulation.nodes[0].started_ms > sent_ms
+        if has_restarted and batch.offset == len(self.records):
+            # Like Kafka's ProducerStateManager.truncateAndReload, startup forgets the producers of an emptied log.
+            self._expect([replace(record) for record in records], len(batch.data))
+            if await self.list_offset(self._producer.client, EARLIEST) < batch.offset:
+                raise Violation(f"{self} stored a batch again at offset {batch.offset}, and still has the first copy")
+            self._simulation.timeline.counts["retry of a deleted batch after a restart"] += 1
+        elif batch.offset != self.acknowledged_count:
+            raise Violation(f"{self} stored a batch at offset {batch.offset} instead of {self.acknowledged_count}")
+        self.acknowledged_count = len(self.records)
+
+    def _expect(self, records: Sequence[Record], batch_bytes: int) -> None:
         for offset, record in enumerate(records, len(self.records)):
             record.offset = offset
         self.records += records
-        self.sizes += [0] * (len(records) - 1) + [len(batch.data)]
-        await self._producer.flush()
-        if batch.offset != self.acknowledged_count:
-            raise Violation(f"{self} stored a batch at offset {batch.offset} instead of {self.acknowledged_count}")
-        self.acknowledged_count = len(self.records)
+        self.sizes += [0] * (len(records) - 1) + [batch_bytes]
 
     def check(self, fetched: Sequence[Record], offset: int, *, allows_gaps: bool = False) -> None:
         """Raise Violation unless a fetch from an offset has returned the written records, in order."""
