@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
@@ -19,7 +19,6 @@ from odradek.protocol.records.batch import parse_header, parse_prefix
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
@@ -59,8 +58,9 @@ def _abort_marker(txn: AbortedTxn) -> bytes:
     return bytes(marker)
 
 
-def _plan_checks(partition: Partition) -> Iterator[SegmentCheck]:
-    return partition.log.plan_checks(lambda segment: not segment.is_trusted)
+def _find_lost_aborts(partition: Partition) -> list[AbortedTxn]:
+    log = partition.log
+    return log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
 
 
 class InternalTopicLog:
@@ -227,39 +227,36 @@ class InternalTopicLog:
         """
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
-        lost_aborts = await self._check_segments(hosted_partition, offset)
-        while offset < hosted_partition.log.high_watermark:
-            if hosted_partition.failure is not None:
-                raise hosted_partition.failure
-            data = await self._read(hosted_partition, offset)
-            if not data and any(_plan_checks(hosted_partition)):  # the read has found new damage
-                lost_aborts = await self._check_segments(hosted_partition, offset)
-                continue
-            # A read ends at damage. Without the marker, the producer's next commit would apply the aborted records.
-            while lost_aborts and (not data or lost_aborts[0].last_offset < parse_prefix(data).base_offset):
-                yield _abort_marker(lost_aborts.pop(0))
-            if not data:
-                return
-            last = find_last_batch(data)
-            if last is None or last.last_offset < offset:
-                raise CorruptBatch(f"no complete batch at offset {offset} of {hosted_partition.log.path}")
-            yield data[: last.start + last.size]
-            offset = last.last_offset + 1
-
-    async def _check_segments(self, hosted_partition: Partition, offset: int) -> list[AbortedTxn]:
-        """Check the untrusted segments, and return the aborts at or after `offset` whose marker is damaged."""
-
-        def find_lost_aborts() -> list[AbortedTxn]:
-            log = hosted_partition.log
-            return log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
-
         try:
-            for check in _plan_checks(hosted_partition):
-                await run_check(check, partial(self._run_io, os.path.dirname(hosted_partition.log.path)))
-            return [txn for txn in await retry_transient(find_lost_aborts) if txn.last_offset >= offset]
+            await self._check_segments(hosted_partition)
+            while offset < hosted_partition.log.high_watermark:
+                if hosted_partition.failure is not None:
+                    raise hosted_partition.failure
+                data = await self._read(hosted_partition, offset)
+                if not data and await self._check_segments(hosted_partition):  # the read has found new damage
+                    continue
+                # A read skips damage. Without the marker, the producer's next commit would apply the aborted records.
+                for txn in await retry_transient(partial(_find_lost_aborts, hosted_partition)):
+                    if offset <= txn.last_offset and (not data or txn.last_offset < parse_prefix(data).base_offset):
+                        yield _abort_marker(txn)
+                if not data:
+                    return
+                last = find_last_batch(data)
+                if last is None or last.last_offset < offset:
+                    raise CorruptBatch(f"no complete batch at offset {offset} of {hosted_partition.log.path}")
+                yield data[: last.start + last.size]
+                offset = last.last_offset + 1
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
             raise
+
+    async def _check_segments(self, hosted_partition: Partition) -> bool:
+        """Check the untrusted segments, and return whether there were any."""
+        log, has_checked = hosted_partition.log, False
+        for check in log.plan_checks(lambda segment: not segment.is_trusted):
+            await run_check(check, partial(self._run_io, os.path.dirname(log.path)))
+            has_checked = True
+        return has_checked
 
     async def _read(self, hosted_partition: Partition, offset: int) -> bytes:
         log = hosted_partition.log
@@ -280,12 +277,7 @@ class InternalTopicLog:
             finally:
                 region.release()
         except OSError as error:
-            failure = StorageFailure(f"cannot read {log.path}: {error}", log.path)
-            self._partitions.handle_storage_failure(failure)
-            raise failure from error
-        except StorageFailure as failure:
-            self._partitions.handle_storage_failure(failure)
-            raise
+            raise StorageFailure(f"cannot read {log.path}: {error}", log.path) from error
 
     def leader_epoch(self, partition: int) -> int:
         """Return the leader epoch in which a partition was opened, or -1 if it is not open."""

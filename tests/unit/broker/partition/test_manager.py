@@ -23,6 +23,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import DiskBusy, StorageFailure
+from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
@@ -325,16 +326,16 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
         await log.append(0, bytes(batch(b"v" * 400_000)))
     destroy_first_header(Path(partition.log.path, f"{2:020d}.log"))
     failures = [DiskBusy()] if is_disk_busy else []
-    kind = type(partition.log.transactions)
-    find_aborts = kind.aborts_without_marker
 
-    def fail_once(transactions: Any) -> Any:
+    def find_aborts(_: object) -> list[AbortedTxn]:
+        """Report the damaged batch as an abort marker, once the damage is known."""
         if failures:
             raise failures.pop()
-        return find_aborts(transactions)
+        return [AbortedTxn(7, 1, 2, 3)] if partition.log.damaged_ranges() else []
 
-    monkeypatch.setattr(kind, "aborts_without_marker", fail_once)
-    assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [0, 1, 3, 4]
+    monkeypatch.setattr(type(partition.log.transactions), "aborts_without_marker", find_aborts)
+    headers = [header async for data in log.scan(0) for _, header in iter_batches(data)]
+    assert [(header.base_offset, header.is_control) for header in headers] == [(n, n == 2) for n in range(5)]
     assert not failures
 
 
