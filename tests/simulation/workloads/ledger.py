@@ -41,18 +41,20 @@ class Ledger:
         """Append one batch. Retries."""
         batch = await self._producer.enqueue(self.partition, records, codec=codec)
         self._expect(records, len(batch.data))
-        sent_ms = self._simulation.now_ms()
         await self._producer.flush()
-        has_restarted = not self._simulation.is_cluster and self._simulation.nodes[0].started_ms > sent_ms
-        if has_restarted and batch.offset == len(self.records):
+        if batch.offset == len(self.records) and self._was_emptied_before_restart():
             # Like Kafka's ProducerStateManager.truncateAndReload, startup forgets the producers of an emptied log.
             self._expect([replace(record) for record in records], len(batch.data))
-            if await self.list_offset(self._producer.client, EARLIEST) < batch.offset:
-                raise Violation(f"{self} stored a batch again at offset {batch.offset}, and still has the first copy")
             self._simulation.timeline.counts["retry of a deleted batch after a restart"] += 1
         elif batch.offset != self.acknowledged_count:
             raise Violation(f"{self} stored a batch at offset {batch.offset} instead of {self.acknowledged_count}")
         self.acknowledged_count = len(self.records)
+
+    def _was_emptied_before_restart(self) -> bool:
+        """Return whether a single node logged the deletion of all records before its process last started or ended."""
+        simulation, fields = self._simulation, {f"partition={self}", f"log_start_offset={len(self.records)}"}
+        events = (event for event in simulation.timeline.events if event.time_s < simulation.nodes[0].changed_s)
+        return not simulation.is_cluster and any(fields <= set(event.text.split()) for event in events)
 
     def _expect(self, records: Sequence[Record], batch_bytes: int) -> None:
         for offset, record in enumerate(records, len(self.records)):
