@@ -14,6 +14,7 @@ from odradek.broker.partition.segment_check import run_check
 from odradek.broker.partition.transactions import get_writable_partition
 from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
 from odradek.broker.runtime.executors import RunIo
+from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import parse_header, parse_prefix
 from odradek.protocol.records.control import build_marker
@@ -58,9 +59,11 @@ def _abort_marker(txn: AbortedTxn) -> bytes:
     return bytes(marker)
 
 
-def _find_lost_aborts(partition: Partition) -> list[AbortedTxn]:
+def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
     log = partition.log
-    return log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
+    log.state.ensure_open()  # the missing files of a deleted log are not a disk failure
+    txns = log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
+    return [txn for txn in txns if txn.last_offset in offsets]
 
 
 class InternalTopicLog:
@@ -235,9 +238,9 @@ class InternalTopicLog:
                 data = await self._read(hosted_partition, offset)
                 if not data and await self._check_segments(hosted_partition):  # the read has found new damage
                     continue
-                # A read skips damage. Without the marker, the producer's next commit would apply the aborted records.
-                for txn in await retry_transient(partial(_find_lost_aborts, hosted_partition)):
-                    if offset <= txn.last_offset and (not data or txn.last_offset < parse_prefix(data).base_offset):
+                if skipped := range(offset, parse_prefix(data).base_offset if data else LONG_MAX):
+                    # Replace damaged abort markers, or the producer's next commit would apply the aborted records.
+                    for txn in await retry_transient(partial(_find_lost_aborts, hosted_partition, skipped)):
                         yield _abort_marker(txn)
                 if not data:
                     return
