@@ -54,7 +54,8 @@ def table(page: Page, name: str) -> dict[str, dict[str, str]]:
 
 
 def text(page: Page, selector: str = "body") -> str:
-    """Return an element's rendered text."""
+    """Return an element's rendered text, once the page has loaded."""
+    page.wait_for_load_state()
     return page.locator(selector).inner_text().replace("\u00a0", " ")
 
 

@@ -24,7 +24,8 @@ def submit(page: Page, button: str, **fields: str) -> None:
     """Fill in fields by name, press a button and wait for the next page."""
     for name, value in fields.items():
         control = page.locator(f"#{name}")
-        (control.select_option if page.locator(f"select#{name}").count() else control.fill)(value)
+        is_select = control.evaluate("element => element.tagName") == "SELECT"  # waits if the page is still loading
+        (control.select_option if is_select else control.fill)(value)
     with page.expect_navigation():
         page.get_by_role("button", name=button).click()
 
