@@ -18,7 +18,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -253,18 +252,6 @@ def changed_files(root: Path, *, since: float) -> list[str]:
         paths = (os.path.join(directory, name) for name in names)
         matches += [path for path in paths if os.lstat(path).st_mtime > since]
     return matches
-
-
-def cpu_seconds(pid: int) -> float:
-    """Return the processor time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def uptime_seconds(pid: int) -> float:
-    """Return a process's age, including the time spent in the entrypoint script before exec."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(fields[19]) / os.sysconf("SC_CLK_TCK")
 
 
 if __name__ == "__main__":  # prebuild the image so that tests do not wait for it

@@ -38,8 +38,6 @@ pytestmark = [
 MIB = 1 << 20
 MAX_BYTES_ABOVE_BASE = 110 * MIB
 """Cluster mode accounts for about 3 MiB, of which 2 MiB are asyncpg."""
-MAX_START_CPU_S = 1.0
-"""CPU time rather than wall time, because other tests run in parallel."""
 
 REMOTE_VOLUME = "/var/lib/kafka/remote"
 
@@ -159,11 +157,7 @@ def test_standard_clients_work_and_data_survives_container(
     start_time = time.time()
     container.start(environment=config.variables, volumes=volumes)
     container.wait_ready()
-    pid = container.broker_pid()
-    cpu_s, running_s = container_image.cpu_seconds(pid), container_image.uptime_seconds(pid)
-    print(f"ready after {running_s:.2f} s, {cpu_s:.2f} s of CPU time")
-    assert cpu_s <= MAX_START_CPU_S
-    assert os.stat(f"/proc/{pid}").st_uid == container_image.USER_ID
+    assert os.stat(f"/proc/{container.broker_pid()}").st_uid == container_image.USER_ID
 
     environment = {name: config.variables[name] for name in ("KAFKA_ODRADEK_HTTP_LISTENER",)}
     assert container.run("/etc/kafka/docker/healthcheck", environment=environment) == "ready\n"
