@@ -227,6 +227,7 @@ class InternalTopicLog:
         Raises:
             StorageFailure: A read failed and the log directory was taken offline.
             CorruptBatch: A batch header is invalid.
+            LogClosed: The partition was closed during the scan.
         """
         hosted_partition = self._partitions.get(self._topic, partition)
         offset = hosted_partition.log.log_start_offset
