@@ -1,4 +1,4 @@
-"""A writer's access to the stored functions of schema.sql.
+"""A writer's access to the stored functions in `migrations/`.
 
 Heartbeats, WAL commits, metadata and the catalog each have their own connection, so that none waits for another.
 """

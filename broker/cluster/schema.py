@@ -10,8 +10,10 @@ import asyncpg
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.errors import ClusterError
 
-SCHEMA_VERSION: Final = 2
-_SCHEMA_EXISTS: Final = "SELECT 1 FROM pg_tables WHERE (schemaname, tablename) = ('odradek', 'cluster')"
+_MIGRATIONS: Final = {int(file.name[:3]): file for file in (resources.files(__package__) / "migrations").iterdir()}
+FIRST_VERSION: Final = min(_MIGRATIONS)
+SCHEMA_VERSION: Final = max(_MIGRATIONS)
+_TABLE_EXISTS: Final = "SELECT 1 FROM pg_tables WHERE schemaname = 'odradek' AND tablename = $1"
 
 
 class ClusterInfo(NamedTuple):
@@ -41,25 +43,43 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
     """
 
     async def create(session: asyncpg.Connection) -> ClusterInfo:
-        # The lock is only for creation: a broker that is cut off while it holds it would delay others for a minute.
-        if not await session.fetchval(_SCHEMA_EXISTS):
+        # The lock is only for changes: a broker that is cut off while it holds it would delay others for a minute.
+        if await read_version(session) < SCHEMA_VERSION:
             async with transaction(session):
-                await session.execute("SELECT pg_advisory_xact_lock(hashtext('odradek'), 0)")
-                if not await session.fetchval(_SCHEMA_EXISTS):
-                    await session.execute(resources.files(__package__).joinpath("schema.sql").read_text())
-                    await session.execute(
-                        "INSERT INTO odradek.cluster (cluster_id, schema_version, is_active) VALUES ($1, $2, $3)",
-                        cluster_id,
-                        SCHEMA_VERSION,
-                        is_active,
-                    )
+                await migrate(session, cluster_id, is_active=is_active)
         row = await session.fetchrow("SELECT * FROM odradek.cluster")
-        if row["schema_version"] != SCHEMA_VERSION:
-            is_newer = row["schema_version"] > SCHEMA_VERSION
+        if row["schema_version"] > SCHEMA_VERSION:
             raise ClusterError(
                 f"the database has schema version {row['schema_version']}, but this release supports version "
-                f"{SCHEMA_VERSION}; {'upgrade the broker' if is_newer else 'export the cluster with the older release'}"
+                f"{SCHEMA_VERSION}; upgrade the broker"
             )
         return ClusterInfo(row["cluster_id"], row["is_active"], row["is_store_claimed"])
 
     return await connection.run(create)
+
+
+async def read_version(session: asyncpg.Connection) -> int:
+    """Return the number of the latest applied migration, or 0 if the database has no schema."""
+    if await session.fetchval(_TABLE_EXISTS, "migrations"):
+        return int(await session.fetchval("SELECT max(version) FROM odradek.migrations"))
+    return FIRST_VERSION if await session.fetchval(_TABLE_EXISTS, "cluster") else 0
+
+
+async def lock_schema(session: asyncpg.Connection) -> None:
+    """Keep other sessions from creating or changing the schema until the caller's transaction ends."""
+    await session.execute("SELECT pg_advisory_xact_lock(hashtext('odradek'), 0)")
+
+
+async def migrate(
+    session: asyncpg.Connection, cluster_id: str, *, is_active: bool = True, version: int = SCHEMA_VERSION
+) -> None:
+    """Apply the missing migrations up to `version` in the caller's transaction. See `ensure_schema`."""
+    await lock_schema(session)
+    current = await read_version(session)
+    for number in sorted(number for number in _MIGRATIONS if current < number <= version):
+        await session.execute(_MIGRATIONS[number].read_text())
+        if number == FIRST_VERSION:
+            query = "INSERT INTO odradek.cluster (cluster_id, schema_version, is_active) VALUES ($1, $2, $3)"
+            await session.execute(query, cluster_id, number, is_active)
+        else:
+            await session.execute("INSERT INTO odradek.migrations (version) VALUES ($1)", number)
