@@ -75,6 +75,10 @@ class RetentionCandidate(Protocol):
     def size(self) -> int:
         """The size of the batches in bytes."""
 
+    @property
+    def created_ms(self) -> int:
+        """When the segment was created or loaded."""
+
     def retention_timestamp(self) -> int:
         """Return the largest timestamp, or the modification time if there is none. May block on disk I/O."""
 
@@ -98,7 +102,12 @@ class RetentionDecision(NamedTuple):
 
 
 def find_deletable_segments(
-    segments: Sequence[RetentionCandidate], bounds: RetentionBounds, config: LogConfig, now_ms: int
+    segments: Sequence[RetentionCandidate],
+    bounds: RetentionBounds,
+    config: LogConfig,
+    now_ms: int,
+    *,
+    is_local: bool = False,
 ) -> RetentionDecision:
     """Select up to MAX_SEGMENTS_PER_DECISION segments to delete, given all segments oldest first.
 
@@ -108,7 +117,8 @@ def find_deletable_segments(
        include `delete`.
     2. Size: the remaining segments, including the active one, would still total at least retention.bytes.
     3. Time: the largest timestamp (or else the modification time) is strictly older than retention.ms. A single
-       recent or future record therefore retains its segment and all later ones.
+       recent or future record therefore retains its segment and all later ones. If `is_local`, only a local copy is
+       deleted, and a segment with a future record ages from when it was sealed (KAFKA-20609).
 
     Segments that extend past `consumable_end_offset` and an empty active segment are never selected. If all segments
     are selected, the caller must roll first. Errors from `retention_timestamp` propagate.
@@ -131,7 +141,13 @@ def find_deletable_segments(
             reasons.append(SegmentDeletionReason.SIZE)
         elif limits.retention_ms is None:  # do not load the timestamp
             break
-        elif limits.is_expired(timestamp := segment.retention_timestamp(), now_ms):
+        elif limits.is_expired(timestamp := segment.retention_timestamp(), now_ms) or (
+            # Kafka uses the modification time, but reading it would make the event loop wait for the disk.
+            is_local
+            and timestamp > now_ms
+            and not is_last
+            and limits.is_expired(segments[index + 1].created_ms, now_ms)
+        ):
             reasons.append(SegmentDeletionReason.TIME)
         else:
             future_timestamp = timestamp if timestamp - now_ms > FUTURE_TIMESTAMP_TOLERANCE_MS else None
@@ -288,11 +304,11 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
     If only the lack of an upload keeps the active segment, it is rolled so that it can be uploaded.
     """
     config, segments = state.config, state.segments.ascending()
-    if not config.remote_log_copy_disable:
+    if is_local := not config.remote_log_copy_disable:
         config = with_local_retention(config)
     elif state.remote is not None and state.offsets.log_start_offset >= segments[0].base_offset:
         _expire_local_segments(state, now_ms)
-    decision = find_deletable_segments(segments, _retention_bounds(state), config, now_ms)
+    decision = find_deletable_segments(segments, _retention_bounds(state), config, now_ms, is_local=is_local)
     _maybe_warn_future_timestamp(state, segments, decision, now_ms)
     for index, segment in enumerate(segments[: len(decision.reasons)]):
         if not is_locally_deletable(state, segment.base_offset, state.segment_end_offset(segment)):
@@ -311,7 +327,7 @@ def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
             roll(state, state.offsets.log_end_offset)
         config, end_offset = replace(config, retention_bytes=0), min(end_offset, state.segments.active.base_offset)
     bounds = _retention_bounds(state)._replace(consumable_end_offset=0 if state.outdated_offsets else end_offset)
-    return find_deletable_segments(state.segments.ascending(), bounds, config, now_ms)
+    return find_deletable_segments(state.segments.ascending(), bounds, config, now_ms, is_local=True)
 
 
 def with_local_retention(config: LogConfig) -> LogConfig:

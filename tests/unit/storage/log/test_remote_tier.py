@@ -119,6 +119,15 @@ def test_local_retention_deletes_uploaded_segments_and_keeps_the_log_start(tiere
     assert not log.config.is_compact
 
 
+@pytest.mark.parametrize("is_cache", [False, True])
+def test_future_timestamp_does_not_block_local_retention(tiered_log, is_cache):
+    log = tiered_log((NOW + 3_000_000, NOW, NOW + 3_000_000), is_cache=is_cache)
+    log.on_offloaded(2, (0, 0)) if is_cache else upload(log, 2)
+    assert run_retention(log, NOW + 1000) == 0
+    run_retention(log, LATER)
+    assert starts(log) == (0, 2)
+
+
 def test_local_retention_is_ignored_without_tiering(open_log):
     log = open_log(local_retention_ms=1, local_retention_bytes=0)
     append(log)
@@ -441,7 +450,7 @@ def test_pending_records_stay_local_and_hidden_across_a_restart(tiered_log, open
 
 
 def test_switch_to_scheduled_delivery_hides_only_local_records(tiered_log):
-    log = tier(tiered_log([NOW + 60_000] * 2, local_retention_bytes=SIZE))
+    log = tier(tiered_log([NOW + 60_000] * 2, local_retention_ms=-2, local_retention_bytes=SIZE))
     log.config = replace(log.config, delivery_mode="scheduled", local_retention_bytes=0)
     search_until_caught_up(log, LATER)
     assert (log.consumable_end_offset, run_retention(log, LATER), starts(log)) == (1, 0, (0, 1))
