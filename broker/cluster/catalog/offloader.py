@@ -37,7 +37,8 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import TimeSlice, sliced
-from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
+from odradek.config.constants import LONG_MAX
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.log.cluster_state import encode_state, get_progress
 from odradek.storage.log.upload import StoredChunk
@@ -47,6 +48,7 @@ logger: Final = logging.getLogger(__name__)
 
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
+COMPACTION_CHECK_INTERVAL_S: Final = 1.0
 
 
 class OffloadableWal(Protocol):
@@ -169,11 +171,22 @@ class Offloader:
 
     async def _run_periodically(self) -> None:
         while True:
-            with suppress(TimeoutError):
-                async with timeout(self._context.config.offload_interval_ms / 1000):
-                    await self._is_due.wait()
+            await self._offload_for_cleaner_until_due()
             await self._run_until_complete(None)
             self._completed_s = loop_time_s()
+
+    async def _offload_for_cleaner_until_due(self) -> None:
+        """Wait for the next periodic round. Rounds for the cleaner do not overlap it, or it might never trim."""
+        due_s = loop_time_s() + self._context.config.offload_interval_ms / 1000
+        while True:
+            check_s = loop_time_s() + COMPACTION_CHECK_INTERVAL_S
+            with suppress(TimeoutError):
+                async with timeout_at(min(check_s, due_s)):
+                    await self._is_due.wait()
+            if self._is_due.is_set() or due_s <= check_s:
+                return
+            if subset := [each async for each in sliced(list(self._context.owned.values())) if _delays_cleaner(each)]:
+                await self._run_until_complete(subset)
 
     async def _evict(self) -> None:
         """Apply local retention, which would otherwise let a busy cache grow until the next periodic check."""
@@ -283,6 +296,13 @@ def _has_changed(owned: OwnedPartition) -> bool:
     log = owned.partition.log
     has_new_records = log.log_end_offset > owned.offloaded_offset
     return has_new_records or owned.has_other_sources or get_progress(log) != log.state.offloaded_progress
+
+
+def _delays_cleaner(owned: OwnedPartition) -> bool:
+    """Return whether max.compaction.lag.ms applies to a sealed segment that must be offloaded before it is cleaned."""
+    log = owned.partition.log
+    has_deadline = log.config.is_compact and log.config.max_compaction_lag_ms < LONG_MAX
+    return has_deadline and not log.is_closed and owned.offloaded_offset < log.state.segments.active.base_offset
 
 
 def _capture(owned: OwnedPartition) -> _Capture:

@@ -38,7 +38,6 @@ CONFIG_CLASSES = (
 # Fields that are read only through methods of their config class.
 READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "zstd")} | {
     "delivery_mode",
-    "max_compaction_lag_ms",
 }
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {
