@@ -49,6 +49,8 @@ MAX_THREADS: Final = 4
 
 _RETRY: Final[RetryConfig] = {"max_retries": 3, "retry_timeout": timedelta(seconds=40)}
 _TIMEOUT: Final = "30s"
+_POOL_IDLE_TIMEOUT: Final = "10s"
+"""Shorter than `_TIMEOUT`, so that the retry after a silent connection does not use another one of the same age."""
 
 _ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _HEADER_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
@@ -56,7 +58,9 @@ _ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(
 
 _STATUS: Final = re.compile(r"non-2xx status code: (\d{3})")
 _ERROR_CODE: Final = re.compile(r"(?:<Code>|\(code: )([A-Za-z.]{1,64})[<)]")
-_CREDENTIAL_REQUEST: Final = re.compile(r"/latest/(api/token|meta-data)|//169\.254\.170\.|Action=AssumeRole")
+_CREDENTIAL_REQUEST: Final = re.compile(
+    r"(?P<instance>/latest/(api/token|meta-data))|//169\.254\.170\.|Action=AssumeRole"
+)
 _TRANSPORT_FAILURES: Final = {
     "ConnectionRefused": "the connection was refused; check the endpoint and that the server is running",
     "TimedOut": "the request timed out",
@@ -78,6 +82,8 @@ class CloudBackend:
 
     def __init__(self, url: str) -> None:
         os.environ.setdefault("TOKIO_WORKER_THREADS", str(min(MAX_THREADS, _platform.usable_cpu_count())))
+        for prefix in ("GOOGLE", "AZURE"):  # `client_options` would replace all options from the environment
+            os.environ.setdefault(f"{prefix}_POOL_IDLE_TIMEOUT", _POOL_IDLE_TIMEOUT)
         try:
             self._store: ObjectStore = _connect_s3(url) if url.startswith("s3:") else from_url(url, retry_config=_RETRY)
         except InvalidConfig:
@@ -181,6 +187,7 @@ def _connect_s3(url: str) -> S3Store:
         if not re.fullmatch(r"[ -~]*", environment.get(name, "")):
             raise InvalidConfig(f"{name} contains a line break or another invalid character")
     options: ClientConfig = {
+        "pool_idle_timeout": _POOL_IDLE_TIMEOUT,
         "timeout": environment.get("AWS_TIMEOUT", _TIMEOUT),
         "allow_http": any(environment.get(name, "").startswith("http:") for name in _ENDPOINT_VARIABLES),
     }
@@ -211,14 +218,20 @@ def _translate_errors() -> Iterator[None]:
 def _classify_error(error: Exception) -> RemoteStorageError:
     """Return a one-line error. Never quote `error`: its URLs and response bodies may hold keys and signatures."""
     text = str(error)
-    if _CREDENTIAL_REQUEST.search(text):
+    status = int(match[1]) if (match := _STATUS.search(text)) else None
+    code = match[1] if (match := _ERROR_CODE.search(text)) else ""
+    response = f"HTTP {status or 200} {code}".rstrip()
+    if request := _CREDENTIAL_REQUEST.search(text):
+        # The instance metadata service is the last resort, and is unreachable on every machine outside the cloud.
+        is_outage = (status >= 500 or status in (408, 429)) if status else not request["instance"]
+        if is_outage or code in ("Throttling", "IDPCommunicationError"):
+            return RemoteStorageError(
+                f"the credential service is unavailable ({response if status else 'no response'})"
+            )
         return StoreAccessDenied(
             "no credentials are available; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or assign a role "
             "(profiles in ~/.aws are not read)"
         )
-    status = int(match[1]) if (match := _STATUS.search(text)) else None
-    code = match[1] if (match := _ERROR_CODE.search(text)) else ""
-    response = f"HTTP {status or 200} {code}".rstrip()
     if code in ("NoSuchBucket", "InvalidBucketName", "ContainerNotFound"):
         return StoreRejected(f"the bucket does not exist ({response}); create it or correct odradek.object.store.url")
     if code == "AuthorizationHeaderMalformed" or "redirect without LOCATION" in text:

@@ -41,7 +41,7 @@ class CannedResponse(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def do_PUT(self) -> None:
-        self.server.upload = self.headers, self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.upload = self.headers, self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.do_GET()
 
     def log_message(self, *arguments: object) -> None:
@@ -93,6 +93,17 @@ async def test_uploads_have_a_checksum_unless_that_is_disabled(
     headers, body = canned_server.upload
     checksum = base64.b64encode(hashlib.sha256(body).digest()).decode()
     assert headers["x-amz-checksum-sha256"] == (checksum if calculation == "when_supported" else None)
+
+
+@pytest.mark.parametrize("status", [503, 429, 404])
+async def test_failing_credential_service_is_an_outage(
+    canned_server: HTTPServer, monkeypatch: pytest.MonkeyPatch, status: int
+):
+    canned_server.response = status, ""
+    use_environment(monkeypatch, {"AWS_METADATA_ENDPOINT": f"http://127.0.0.1:{canned_server.server_port}"})
+    with pytest.raises(RemoteStorageError, match="credential") as raised:
+        await ObjectStore(URL).claim("cluster")
+    assert isinstance(raised.value, StoreRejected) == (status == 404)
 
 
 async def test_missing_credentials_are_named(monkeypatch: pytest.MonkeyPatch):
