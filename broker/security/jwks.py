@@ -27,6 +27,9 @@ logger = logging.getLogger(__name__)
 MAX_JWKS_BYTES = 1024 * 1024
 MAX_KEYS = 1000
 LOAD_TIMEOUT_S = 5.0
+"""The limit for connecting to one address, for reading the response, and for a login's wait."""
+RELOAD_TIMEOUT_S = 30.0
+"""The limit for a whole reload, which may have to skip several silent addresses."""
 
 
 class JwksError(Exception):
@@ -56,9 +59,9 @@ def load_keys(url: str) -> list[VerificationKey]:
     Raises:
         JwksError: The URL cannot be read or does not hold a key set.
     """
-    deadline_s, data = time.monotonic() + LOAD_TIMEOUT_S, bytearray()  # noqa: TID251 - SASL is not simulated
     try:
         with urllib.request.build_opener(_SameSchemeRedirectHandler).open(url, timeout=LOAD_TIMEOUT_S) as response:  # noqa: TID251 - SASL is not simulated
+            deadline_s, data = time.monotonic() + LOAD_TIMEOUT_S, bytearray()  # noqa: TID251 - SASL is not simulated
             while chunk := response.read1(MAX_JWKS_BYTES):
                 data += chunk
                 if len(data) > MAX_JWKS_BYTES or time.monotonic() > deadline_s:  # noqa: TID251 - SASL is not simulated
@@ -134,7 +137,7 @@ class JwksCache:
             self._is_idle.clear()
             self._is_requested.clear()
             try:
-                async with timeout(LOAD_TIMEOUT_S):
+                async with timeout(RELOAD_TIMEOUT_S):
                     self._keys = await self._load_in_thread()
             except (JwksError, TimeoutError) as failure:
                 self.failure_count += 1

@@ -3,6 +3,7 @@
 import asyncio
 import hmac
 import json
+import socket
 import ssl
 import threading
 import time
@@ -262,6 +263,22 @@ def test_bad_key_set(provider: Provider, response: tuple[int, bytes]) -> None:
     provider.response = response
     with pytest.raises(JwksError):
         load_keys(provider.url)
+
+
+async def test_silent_address_of_the_provider_is_skipped(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect_late(address: tuple[str, int], timeout_s: float, *_: object) -> socket.socket:
+        time.sleep(timeout_s)  # spent on the first address
+        return connect(address)
+
+    connect = socket.create_connection
+    monkeypatch.setattr(socket, "create_connection", connect_late)
+    monkeypatch.setattr("odradek.broker.security.jwks.LOAD_TIMEOUT_S", 0.3)
+    keys = JwksCache(provider.url, listener="L", refresh_ms=60_000, retry_backoff_ms=1, retry_backoff_max_ms=1)
+    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        reloading = tasks.create_task(keys.run())
+        while not await keys.find(None):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        reloading.cancel()
 
 
 def test_redirect_to_another_scheme_is_not_followed(provider: Provider) -> None:
