@@ -68,6 +68,7 @@ nav:
       - reference/cli.md
       - reference/config.md
       - reference/config-no-effect.md
+      - reference/postgres-url.md
       - reference/apis.md
       - reference/metrics.md
       - reference/metric-semantics.md

@@ -31,7 +31,9 @@ class AsyncConnection:
         self._expires_s = math.inf
 
     @classmethod
-    async def open(cls, host: str, port: int, config: ClientConfig, run_in_executor: _RunInExecutor) -> AsyncConnection:
+    async def open(
+        cls, host: str, port: int, config: ClientConfig, run_in_executor: _RunInExecutor, *, address: str = ""
+    ) -> AsyncConnection:
         """Connect and log in.
 
         Args:
@@ -39,8 +41,11 @@ class AsyncConnection:
             port: Broker port.
             config: Client id, size limit and security settings.
             run_in_executor: Runs the steps of the SASL login.
+            address: The IP address to use instead of resolving `host`.
         """
-        connection = cls(*await asyncio.open_connection(host, port, ssl=config.ssl_context), config)
+        name = None if config.ssl_context is None else host
+        streams = await asyncio.open_connection(address or host, port, ssl=config.ssl_context, server_hostname=name)
+        connection = cls(*streams, config)
         if config.sasl is not None:
             try:
                 await connection._authenticate(connection._state.authenticate(config.sasl), run_in_executor)

@@ -23,6 +23,7 @@ from odradek.broker.cluster.errors import (
     PreconditionFailed,
     WriterFenced,
 )
+from odradek.broker.cluster.postgres_url import InvalidParameter
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -42,7 +43,7 @@ MIN_CHECK_INTERVAL_S: Final = 1.0
 WARNING_INTERVAL_S: Final = 60.0
 
 _ERRORS: Final = {"OD001": WriterFenced, "OD002": DatabaseRegressed, "OD003": PreconditionFailed}
-_REJECTED_LOGIN_CLASSES: Final = ("28", "3D", "42")  # SQLSTATE classes: authorization, unknown database, access rule
+_REJECTED_LOGIN_CLASSES: Final = ("22", "28", "3D", "42")  # SQLSTATE classes: option, login, database, access rule
 _BUG_CLASSES: Final = ("22", "23", "42", "P0")  # data exception, constraint violation, access rule, PL/pgSQL
 _WRAPAROUND_ROUTINES: Final = frozenset({"GetNewTransactionId", "GetNewMultiXactId"})
 """The server functions that warn of id wraparound. Their SQLSTATE is the generic one, and their text is localized."""
@@ -78,6 +79,8 @@ def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | 
     """Return the message for a failure to connect that wrong settings would explain, or None for an outage."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"PostgreSQL's certificate is not trusted: {error}"
+    if isinstance(error, InvalidParameter):
+        return f"odradek.cluster.postgres.url cannot be used: {error}"
     if isinstance(error, ValueError):  # its message may quote the password
         return f"odradek.cluster.postgres.url is invalid ({type(error).__name__})"
     is_rejected = error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES)

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import itertools
 from collections.abc import Callable
 from typing import Any, Final
 
 import asyncpg
-from asyncpg import connect_utils
 
-from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.cluster.addresses import connect_to_any, resolve
+from odradek.broker.cluster.postgres_url import ConnectionSettings, Host, InvalidParameter, load_settings
 
 CONNECT_TIMEOUT_S: Final = 7.0
 """Longer than the five seconds after which a resolver asks its second name server."""
-NEXT_HOST_DELAY_S: Final = 0.5
-"""An attempt that takes longer continues, while the next host is tried as well."""
+
+# The control file has the new timeline only after the first checkpoint that follows a promotion.
+_TIMELINE: Final = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()"
+_UNSUPPORTED_CLASSES: Final = ("0A", "42", "55")  # SQLSTATE classes: unsupported feature, access rule, object state
+_highest_timelines: Final[dict[int, int]] = {}
+"""By system identifier. It belongs to the process, because a fenced broker rejoins with a new connector."""
 
 
 class Connector:
@@ -35,6 +36,8 @@ class Connector:
     def __init__(self, url: str, *, has_connected: bool = False) -> None:
         self._url = url
         self._first_index = 0
+        self._latest_address = self._suspect_address = ""
+        self._timelines: dict[asyncpg.Connection, int] = {}
         self.has_connected = has_connected
         self.silence_listeners: list[Callable[[], None]] = []
 
@@ -42,57 +45,100 @@ class Connector:
         """Return a connection to the primary with an application name, and the index of its host.
 
         The latest primary is tried first. While one host is silent, the others are retried, in case one is promoted.
-        Raises the errors of `asyncpg.connect`.
+        Raises InvalidParameter and the errors of `asyncpg.connect`.
         """
-        hosts, tasks = parse_hosts(self._url), TaskOwner("connect")
-        attempts: dict[int, asyncio.Task[Any]] = {}
-        errors: dict[int, Exception] = {}
-        try:
-            async with timeout(CONNECT_TIMEOUT_S):
-                indexes = (number % len(hosts) for number in itertools.count(self._first_index))
-                while len(errors) < len(hosts):
-                    if (index := next(indexes)) not in attempts:
-                        attempts[index] = tasks.spawn(name, self._attempt(hosts[index], name))
-                    await asyncio.wait(
-                        attempts.values(), timeout=NEXT_HOST_DELAY_S, return_when=asyncio.FIRST_COMPLETED
-                    )
-                    for index in [index for index, attempt in attempts.items() if attempt.done()]:
-                        if not isinstance(result := attempts.pop(index).result(), Exception):
-                            self._first_index, self.has_connected = index, True
-                            return result, index
-                        errors[index] = result
-        except TimeoutError as error:
-            errors[-1] = error
-        finally:
-            for attempt in attempts.values():
-                if not attempt.cancel() and not isinstance(result := attempt.result(), Exception):
-                    result.terminate()
-        # That a host is a standby explains least.
-        raise max(errors.values(), key=lambda e: (isinstance(e, asyncpg.PostgresError), isinstance(e, OSError)))
+        settings = load_settings(self._url)
+        count = len(settings.hosts)
+        (connection, self._latest_address), index = await connect_to_any(
+            [(self._first_index + number) % count for number in range(count)],
+            lambda index: self._connect_to_host(settings, settings.hosts[index], name),
+            lambda result: result[0].terminate(),
+            rank_error=_rank_error,
+            timeout_s=settings.connect_timeout_s or CONNECT_TIMEOUT_S,
+        )
+        self._first_index, self._suspect_address, self.has_connected = index, "", True
+        return connection, index
 
     def try_last(self, host_index: int) -> None:
         """Try the other hosts first, because a replaced primary may accept connections but complete no commit."""
-        self._first_index = host_index + 1
+        self._first_index, self._suspect_address = host_index + 1, self._latest_address
 
     def report_silence(self) -> None:
         """Notify the listeners."""
         for listener in self.silence_listeners:
             listener()
 
-    async def _attempt(self, host: dict[str, Any], name: str) -> asyncpg.Connection | Exception:
-        try:
-            return await asyncpg.connect(  # noqa: TID251
-                self._url, **host, target_session_attrs="primary", server_settings={"application_name": name}
+    async def _connect_to_host(
+        self, settings: ConnectionSettings, host: Host, name: str
+    ) -> tuple[asyncpg.Connection, str]:
+        async def connect(address: str) -> asyncpg.Connection:
+            connection = await asyncpg.connect(  # noqa: TID251
+                **settings.driver_arguments,
+                host=host.name or None,
+                port=host.port,
+                loop=_AddressedLoop(address, settings) if address else None,
+                server_settings={"application_name": name},
             )
-        except Exception as error:  # `connect` raises it, unless another host succeeds
-            return error
+            try:
+                await self._check_timeline(connection)
+            except BaseException:
+                connection.terminate()
+                raise
+            return connection
+
+        is_unix_socket = host.name[:1] in ("", "/")
+        addresses = [""] if is_unix_socket else await resolve(host.address or host.name, host.port)
+        addresses.sort(key=lambda address: (address == self._suspect_address, address != self._latest_address))
+        return await connect_to_any(addresses, connect, asyncpg.Connection.terminate, rank_error=_rank_error)
+
+    async def _check_timeline(self, connection: asyncpg.Connection) -> None:
+        """Reject a primary that has been replaced, and close the connections to the primary that this one replaces."""
+        try:
+            system_id, digits = await connection.fetchrow(_TIMELINE)
+        except asyncpg.PostgresError as error:
+            if error.sqlstate.startswith(_UNSUPPORTED_CLASSES):  # a managed service may withhold these functions
+                return
+            raise
+        if (timeline := int(digits, 16)) < (highest := _highest_timelines.get(system_id, 0)):
+            raise ConnectionError(
+                f"the server is on timeline {timeline}, but a standby was promoted to timeline {highest}; "
+                "restart the broker if going back is intended"
+            )
+        _highest_timelines[system_id] = self._timelines[connection] = timeline
+        for other, other_timeline in list(self._timelines.items()):
+            if other_timeline < timeline or other.is_closed():
+                other.terminate()
+                del self._timelines[other]
 
 
-def parse_hosts(url: str) -> list[dict[str, Any]]:
-    """Return, for each host of a URL or of the PG* variables, the arguments of `asyncpg.connect` that select it."""
-    # asyncpg has no public parser. The parameters of this one depend on the version, and None leaves each to the URL.
-    parse = connect_utils._parse_connect_dsn_and_args
-    addresses, parameters = parse(**dict.fromkeys(inspect.signature(parse).parameters) | {"dsn": url})
-    # The path of a socket includes its port. Without a dummy, asyncpg would match the URL's list of ports to one host.
-    pairs = ((address, 1) if isinstance(address, str) else address for address in addresses)
-    return [{"host": host, "port": port, "password": parameters.password} for host, port in pairs]
+class _AddressedLoop:
+    """The running event loop, except that it connects to one address and sets socket options.
+
+    asyncpg has no parameter for either. It still needs the host name, for the certificate and the password file.
+    """
+
+    def __init__(self, address: str, settings: ConnectionSettings) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._address = address
+        self._socket_options = settings.socket_options
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    async def create_connection(self, create_protocol: Any, host: str, port: int, **options: Any) -> tuple[Any, Any]:
+        if options.get("ssl"):
+            options["server_hostname"] = host
+        transport, protocol = await self._loop.create_connection(create_protocol, self._address, port, **options)
+        for name, option in self._socket_options.items():
+            try:
+                if not transport.is_closing():
+                    transport.get_extra_info("socket").setsockopt(*option)
+            except OSError as error:
+                transport.abort()
+                raise InvalidParameter(f"{name} cannot be set: {error.strerror}") from None
+        return transport, protocol
+
+
+def _rank_error(error: Exception) -> tuple[bool, bool]:
+    """Prefer a server's error to a network error. That a host is a standby explains least."""
+    return isinstance(error, (asyncpg.PostgresError, InvalidParameter)), isinstance(error, OSError)

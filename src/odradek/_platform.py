@@ -23,6 +23,10 @@ MSG_MORE = 0x8000 if sys.platform == "linux" else 0  # a literal, because storag
 """Send flag that delays a partial TCP segment until the next write, or 0 if unsupported."""
 CAN_REBIND_PORT = sys.platform == "linux"
 """Whether SO_REUSEADDR allows binding an address to which another, non-listening socket is bound."""
+TCP_KEEPIDLE = 4 if sys.platform == "linux" else 0x10
+"""Socket option for the idle time before the first keepalive probe."""
+TCP_USER_TIMEOUT = 18 if sys.platform == "linux" else None
+"""Socket option for the time that sent data may stay unacknowledged, or None if unsupported."""
 IOV_MAX = 1024
 """Maximum number of buffers in a vectored write, on both Linux and macOS."""
 EUCLEAN: int = getattr(errno, "EUCLEAN", errno.EIO)

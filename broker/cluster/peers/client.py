@@ -18,6 +18,7 @@ from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
 from odradek.broker.client.peers import PeerUnavailable
+from odradek.broker.cluster.addresses import connect_to_any, resolve
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
@@ -77,6 +78,9 @@ class _Peer:
 
     def close(self) -> None:
         self.is_closed = True
+        self.close_idle()
+
+    def close_idle(self) -> None:
         while self.idle:
             self.idle.pop().close()
 
@@ -189,6 +193,7 @@ class PeerClient:
                     response = await connection.request(message, version)
                 except BaseException:
                     connection.close()
+                    peer.close_idle()  # if they are silent too, each would cost another timeout
                     raise
                 peer.backoff.reset()
                 peer.next_connect_s = 0.0
@@ -205,7 +210,14 @@ class PeerClient:
         try:
             context = None if self._get_tls_context is None else await self._get_tls_context()
             config = self._config._replace(ssl_context=context)
-            return await AsyncConnection.open(peer.endpoint.host, peer.endpoint.port, config, self._run_in_executor)
+            host, port = peer.endpoint.host, peer.endpoint.port
+            connection, _ = await connect_to_any(
+                await resolve(host, port),
+                lambda address: AsyncConnection.open(host, port, config, self._run_in_executor, address=address),
+                AsyncConnection.close,
+                rank_error=lambda error: isinstance(error, ClientError) or hasattr(error, "verify_message"),
+            )
+            return connection
         except BaseException:
             peer.next_connect_s = loop_time_s() + peer.backoff.next_delay_s()
             raise

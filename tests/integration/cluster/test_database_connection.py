@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 import tempfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 import asyncpg
 import pytest
 
+from odradek.broker.cluster import addresses
 from odradek.broker.cluster import connection as connection_module
-from odradek.broker.cluster import connector as connector_module
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.database import ClusterDatabase
@@ -20,6 +20,7 @@ from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
+from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.postgres import USER, Postgres
 from tests.support.proxies import TcpProxy
 
@@ -57,6 +58,23 @@ async def test_a_unix_socket_can_be_one_of_several_hosts() -> None:
     assert accepted
 
 
+@pytest.mark.external
+async def test_a_replaced_primary_is_not_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(addresses, "NEXT_HOST_DELAY_S", 60)
+    with ExitStack() as stack:
+        servers = ReplicatedPostgres(stack)
+        old, new = servers.primary, servers.standby
+        connector = Connector(f"postgresql://{USER}@127.0.0.1:{old.port},127.0.0.1:{new.port}/postgres")
+        first, second = (stack.enter_context(closing(DatabaseConnection(connector, name))) for name in "ab")
+        assert await first.fetch("SELECT inet_server_port()") == [(old.port,)]
+        new.query("SELECT pg_promote()")
+        for host_index, connection in enumerate((second, first)):
+            connector.try_last(host_index)
+            assert await connection.fetch("SELECT inet_server_port()") == [(new.port,)]
+        with pytest.raises(DatabaseUnavailable, match="timeline 1"):
+            await DatabaseConnection(Connector(old.url()), "rejoined").fetch_once("SELECT")
+
+
 async def test_a_slow_call_is_not_abandoned(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "MIN_CHECK_INTERVAL_S", 0.2)
     with closing(DatabaseConnection(Connector(postgres.url()), "slow")) as connection:
@@ -74,7 +92,7 @@ async def test_another_host_is_preferred_only_after_a_call_has_reached_its_deadl
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch, is_host_responsive: bool
 ) -> None:
     monkeypatch.setattr(connection_module, "MIN_CHECK_INTERVAL_S", 0.05 if is_host_responsive else 60)
-    monkeypatch.setattr(connector_module, "NEXT_HOST_DELAY_S", 60)
+    monkeypatch.setattr(addresses, "NEXT_HOST_DELAY_S", 60)
     with TcpProxy(postgres.port) as proxy:
         connector = Connector(f"postgresql://{USER}@127.0.0.1:{postgres.port},127.0.0.1:{proxy.port}/postgres")
         connection = DatabaseConnection(connector, "preferred")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer
@@ -15,8 +17,11 @@ from tests.support import batches
 from tests.support.broker import READY_LINE
 from tests.support.clients.base import ProducerRecord
 from tests.support.clients.librdkafka import LibrdkafkaProducer
-from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
+from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.http_client import http_get
+from tests.support.network_namespace import private_network
+from tests.support.postgres import USER
 from tests.support.proxies import TcpProxy
 from tests.support.raw_client import ConnectionClosed, eventually, produce_values
 
@@ -254,3 +259,30 @@ def test_database_outage_ends_the_lease_and_fences_no_broker(cluster_factory: Cl
         [error] = cluster[2].logged_errors()
         assert "PostgreSQL has lost committed changes" in error
         cluster[2].log_path.unlink()
+
+
+@pytest.mark.external
+def test_nothing_is_lost_when_a_silent_primary_is_replaced(tmp_path: Path) -> None:
+    """The simulator checks the time limit, which would depend on the machine's load here."""
+    with private_network() as drop_packets, ExitStack() as stack:
+        servers = ReplicatedPostgres(stack)
+        old, new = servers.primary, servers.standby
+        cluster = stack.enter_context(open_cluster_factory(tmp_path, old))(size=0, start=False)
+        url = f"postgresql://{USER}@127.0.0.1:{old.port},127.0.0.1:{new.port}/{cluster.database}?connect_timeout=10"
+        for _ in range(2):
+            cluster.add({"odradek.cluster.postgres.url": url})
+        cluster.create_topic("orders", PARTITION_COUNT)
+        with run_load(cluster, "orders") as load:
+            drop_packets(old.port)
+            with pytest.raises(TimeoutError):
+                socket.create_connection(("127.0.0.1", old.port), timeout=3)
+            new.query("ALTER SYSTEM SET synchronous_standby_names = ''")
+            promoted_s = time.monotonic()
+            new.query("SELECT pg_reload_conf(), pg_promote()")
+            load.wait_for_progress()
+            print(f"all partitions were written and read {time.monotonic() - promoted_s:.1f} s after the promotion")
+        cluster.kill(wipe=True)
+        cluster.start(1)
+        for index, values in load.acknowledged.items():
+            cluster.connect_to_leader("orders", index).close()
+            assert [record.value for record in cluster.read_records("orders", index)] == values

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from odradek.protocol.messages.alter_user_scram_credentials import (
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.testing import EmbeddedBroker
 from odradek.testing.certificates import CertificateAuthority
+from tests.support.proxies import TcpProxy
 from tests.support.sasl import sasl_properties
 from tests.support.tls import store_properties
 
@@ -113,6 +115,22 @@ async def test_rejected_login_is_logged_once(caplog: pytest.LogCaptureFixture, m
             with pytest.raises(PeerUnavailable):
                 await client.request(2, ListGroupsRequest(), 4, timeout_s=60)
     assert caplog.text.count("inter-broker authentication failed") == 1
+
+
+async def test_one_silent_connection_closes_the_idle_ones() -> None:
+    with (
+        EmbeddedBroker() as broker,
+        TcpProxy(int(broker.bootstrap_servers.rpartition(":")[2])) as proxy,
+        closing(create_client(proxy.port, PeerSecurity())) as client,
+    ):
+        await asyncio.gather(*(client.request(2, ListGroupsRequest(), 4, timeout_s=60) for _ in range(3)))
+        proxy.blackhole()
+        with pytest.raises(PeerUnavailable):
+            await client.request(2, ListGroupsRequest(), 4, timeout_s=0.1)
+        proxy.heal()
+        with mock.patch("asyncio.open_connection", wraps=asyncio.open_connection) as connect:
+            await client.request(2, ListGroupsRequest(), 4, timeout_s=60)
+        connect.assert_called()
 
 
 async def test_scram_login_over_mutual_tls(tmp_path: Path) -> None:

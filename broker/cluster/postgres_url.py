@@ -1,0 +1,231 @@
+"""Reads a PostgreSQL URL, a connection service and the PG* variables by the rules of libpq.
+
+asyncpg's own parser sends the parameters that it does not know to the server, and ignores the variables that it does
+not know, including those that demand security. It therefore gets only the parameters that it implements.
+"""
+
+from __future__ import annotations
+
+import configparser
+import inspect
+import os
+import re
+import socket
+import ssl
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote, urlencode
+
+from asyncpg import connect_utils
+
+from odradek import _platform
+
+
+class InvalidParameter(ValueError):
+    """A connection parameter is invalid or unsupported. The message contains no part of a password."""
+
+
+class _Parameter(NamedTuple):
+    variable: str = ""
+    supported: str = ".*"  # a regular expression
+    is_for_driver: bool = False
+
+
+_INTEGER: Final = r" *[-+]?\d{1,9} *"
+_PORTS: Final = r"\d{0,5}(,\d{0,5})*"
+_TLS_VERSIONS: Final = "TLSv1|TLSv1.1|TLSv1.2|TLSv1.3|"
+PARAMETERS: Final = {
+    "host": _Parameter("PGHOST"),
+    "hostaddr": _Parameter("PGHOSTADDR"),
+    "port": _Parameter("PGPORT", _PORTS),
+    "service": _Parameter("PGSERVICE"),
+    "target_session_attrs": _Parameter("PGTARGETSESSIONATTRS", "any|primary|read-write"),
+    "connect_timeout": _Parameter("PGCONNECT_TIMEOUT", _INTEGER),
+    "keepalives": _Parameter("", _INTEGER),
+    "keepalives_idle": _Parameter("", _INTEGER),
+    "keepalives_interval": _Parameter("", _INTEGER),
+    "keepalives_count": _Parameter("", _INTEGER),
+    "tcp_user_timeout": _Parameter("", _INTEGER),
+    "dbname": _Parameter("PGDATABASE", is_for_driver=True),
+    "user": _Parameter("PGUSER", is_for_driver=True),
+    "password": _Parameter("PGPASSWORD", is_for_driver=True),
+    "passfile": _Parameter("PGPASSFILE", is_for_driver=True),
+    "options": _Parameter("PGOPTIONS", is_for_driver=True),
+    "sslmode": _Parameter("PGSSLMODE", "disable|allow|prefer|require|verify-ca|verify-full", is_for_driver=True),
+    "sslnegotiation": _Parameter("PGSSLNEGOTIATION", "postgres|direct", is_for_driver=True),
+    "sslcert": _Parameter("PGSSLCERT", is_for_driver=True),
+    "sslkey": _Parameter("PGSSLKEY", is_for_driver=True),
+    "sslpassword": _Parameter(is_for_driver=True),
+    "sslrootcert": _Parameter("PGSSLROOTCERT", is_for_driver=True),
+    "sslcrl": _Parameter("PGSSLCRL", is_for_driver=True),
+    "ssl_min_protocol_version": _Parameter("PGSSLMINPROTOCOLVERSION", _TLS_VERSIONS, is_for_driver=True),
+    "ssl_max_protocol_version": _Parameter("PGSSLMAXPROTOCOLVERSION", _TLS_VERSIONS, is_for_driver=True),
+    "krbsrvname": _Parameter("PGKRBSRVNAME", is_for_driver=True),
+    "gsslib": _Parameter("PGGSSLIB", "gssapi", is_for_driver=True),
+    # Brokers find their sessions by their own names, and always use UTF-8.
+    "application_name": _Parameter("PGAPPNAME"),
+    "fallback_application_name": _Parameter(),
+    "client_encoding": _Parameter("PGCLIENTENCODING"),
+    # The supported values of the rest permit what the driver does anyway.
+    "channel_binding": _Parameter("PGCHANNELBINDING", "disable|prefer"),
+    "gssencmode": _Parameter("PGGSSENCMODE", "disable|prefer"),
+    "gssdelegation": _Parameter("PGGSSDELEGATION", "0"),
+    "load_balance_hosts": _Parameter("PGLOADBALANCEHOSTS", "disable|random"),
+    "min_protocol_version": _Parameter("PGMINPROTOCOLVERSION", "3.0"),
+    "max_protocol_version": _Parameter("PGMAXPROTOCOLVERSION", "3.0|3.2|latest"),
+    "replication": _Parameter("", "0|false|off|no|"),
+    "sslcertmode": _Parameter("PGSSLCERTMODE", "allow"),
+    "sslcompression": _Parameter("PGSSLCOMPRESSION", "0|1"),
+    "sslsni": _Parameter("PGSSLSNI", "1"),
+    "require_auth": _Parameter("PGREQUIREAUTH", ""),
+    "requirepeer": _Parameter("PGREQUIREPEER", ""),
+    "sslcrldir": _Parameter("PGSSLCRLDIR", ""),
+}
+_URL: Final = re.compile(
+    r"postgres(?:ql)?://(?:(?P<user>[^:@/?]*)(?::(?P<password>[^@/]*))?@)?"
+    r"(?P<hosts>[^@/?]*)(?:/(?P<dbname>[^@?]*))?(?:\?(?P<query>.*))?"
+)
+_HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:[]*))(?::(\d*))?")
+_ALIASES: Final = {"ssl=true": "sslmode=require", "requiressl=1": "sslmode=require", "requiressl=0": "sslmode=prefer"}
+_MALFORMED: Final = "it is malformed; percent-encode special characters in the password and in other values"
+
+
+class Host(NamedTuple):
+    """One entry of the host list."""
+
+    name: str
+    """A host name, an IP address, the directory of a Unix socket, or empty for the default directories."""
+    address: str
+    """The IP address to use instead of resolving the name, or empty."""
+    port: int
+
+
+class ConnectionSettings(NamedTuple):
+    """Where and how to connect."""
+
+    hosts: list[Host]
+    driver_arguments: dict[str, Any]
+    socket_options: dict[str, tuple[int, int, int]]
+    """The arguments of `setsockopt`, by parameter name."""
+    connect_timeout_s: int | None
+
+
+def load_settings(url: str) -> ConnectionSettings:
+    """Combine a URL with its service and the environment, in that order of precedence, or raise InvalidParameter."""
+    values = _parse_url(url)
+    if service := values.get("service", os.environ.get("PGSERVICE")):
+        values = _read_service(service) | values
+    if unknown := sorted(values.keys() - PARAMETERS.keys()):
+        raise InvalidParameter(f"the parameter {unknown[0]} is not supported")
+    for name, parameter in PARAMETERS.items():
+        source = name
+        if name not in values and (value := os.environ.get(parameter.variable)):
+            values[name], source = value, f"{name} (from {parameter.variable})"
+        if name in values and not re.fullmatch(parameter.supported, values[name], re.DOTALL):
+            is_number = parameter.supported in (_INTEGER, _PORTS)
+            choices = "integers" if is_number else parameter.supported.strip("|").replace("|", ", ")
+            raise InvalidParameter(f"{source} supports only {choices}" if choices else f"{source} is not supported")
+    if os.environ.get("PGREQUIRESSL", "").startswith("1"):
+        values.setdefault("sslmode", "require")
+    if values.get("sslrootcert") == "system":
+        if values.setdefault("sslmode", "verify-full") != "verify-full":
+            raise InvalidParameter("sslrootcert=system requires sslmode=verify-full")
+        paths = ssl.get_default_verify_paths()
+        values["sslrootcert"] = paths.cafile or paths.openssl_cafile
+    dsn = "postgresql://?" + urlencode({name: values[name] for name in values if PARAMETERS[name].is_for_driver})
+    _check_tls(values, dsn)
+    target = "read-write" if values.get("target_session_attrs") == "read-write" else "primary"
+    timeout_s = int(values.get("connect_timeout", 0))
+    return ConnectionSettings(
+        hosts=_list_hosts(values),
+        driver_arguments={"dsn": dsn, "target_session_attrs": target},
+        socket_options=_build_socket_options(values),
+        connect_timeout_s=max(timeout_s, 2) if timeout_s > 0 else None,
+    )
+
+
+def _parse_url(url: str) -> dict[str, str]:
+    if not (match := _URL.fullmatch(url)) or re.search(r"%(?![0-9a-fA-F]{2})|%00", url):
+        raise InvalidParameter(_MALFORMED)
+    parts, names, ports = match.groupdict(""), [], []
+    for entry in parts.pop("hosts").split(","):
+        if not (host := _HOST.fullmatch(entry)):
+            raise InvalidParameter(_MALFORMED)
+        names.append(host[1] or host[2])
+        ports.append(host[3] or "")
+    query = parts.pop("query")
+    parts |= {"host": ",".join(names), "port": ",".join(ports)}
+    values = {name: unquote(value) for name, value in parts.items() if value}
+    may_be_password = "@" in query
+    for pair in filter(None, query.split("&")):
+        name, separator, value = map(unquote, _ALIASES.get(pair, pair).partition("="))
+        if not separator:
+            raise InvalidParameter(_MALFORMED)
+        if may_be_password and name not in PARAMETERS:
+            raise InvalidParameter("a parameter is not supported; it is not named because it may be part of a password")
+        may_be_password |= name.endswith("password")
+        values[name] = value
+    return values
+
+
+def _read_service(name: str) -> dict[str, str]:
+    paths = [os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")]
+    if directory := os.environ.get("PGSYSCONFDIR"):
+        paths.append(os.path.join(directory, "pg_service.conf"))
+    for path in paths:
+        services = configparser.ConfigParser(interpolation=None, delimiters="=")
+        try:
+            services.read(path, encoding="utf-8")
+        except (configparser.Error, UnicodeError):  # the message quotes a line
+            raise InvalidParameter(f"the service file {path} is malformed") from None
+        if services.has_section(name):
+            return dict(services[name])
+    raise InvalidParameter(f"the service {name} is not defined in {' or '.join(paths)}")
+
+
+def _check_tls(values: dict[str, str], dsn: str) -> None:
+    """Load the TLS files, because the errors of `asyncpg.connect` do not distinguish them from the network."""
+    files = {name: path for name in ("sslrootcert", "sslcrl", "sslcert", "sslkey") if (path := values.get(name))}
+    for name, path in files.items():
+        if values.get("sslmode") != "disable" and not os.access(path, os.R_OK):
+            raise InvalidParameter(f"the {name} file {path} is missing or unreadable")
+    # asyncpg has no public parser. The parameters of this one depend on the version, and None leaves each to the URL.
+    parse = connect_utils._parse_connect_dsn_and_args
+    arguments = {"dsn": dsn, "host": "localhost", "port": 1, "password": "", "target_session_attrs": "any"}
+    try:
+        parse(**dict.fromkeys(inspect.signature(parse).parameters) | arguments)
+    except OSError as error:
+        listed = " ".join(f"{name}={path}" for name, path in files.items()) or "in ~/.postgresql"
+        raise InvalidParameter(f"cannot load the TLS files {listed}: {error}") from None
+    except ValueError as error:  # the URL is well formed, so the message does not quote it
+        raise InvalidParameter(str(error).partition("\n")[0]) from None
+
+
+def _list_hosts(values: dict[str, str]) -> list[Host]:
+    names, addresses, ports = (values.get(name, "").split(",") for name in ("host", "hostaddr", "port"))
+    names = addresses if names == [""] else names
+    addresses = addresses * len(names) if addresses == [""] else addresses
+    ports = ports * len(names) if len(ports) == 1 else ports
+    if not len(names) == len(addresses) == len(ports):
+        raise InvalidParameter("host, hostaddr and port have different numbers of entries")
+    entries = zip(names, addresses, ports, strict=True)
+    hosts = [Host(name or address, address, int(port or 5432)) for name, address, port in entries]
+    if not all(0 < host.port < 65536 for host in hosts):
+        raise InvalidParameter("port must be between 1 and 65535")
+    if any(host.name.startswith("@") for host in hosts):
+        raise InvalidParameter("host does not support abstract Unix sockets")
+    return hosts
+
+
+def _build_socket_options(values: dict[str, str]) -> dict[str, tuple[int, int, int]]:
+    if not int(values.get("keepalives", 1)):
+        return {}
+    options = {"keepalives": (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)}
+    for name, option in (
+        ("keepalives_idle", _platform.TCP_KEEPIDLE),
+        ("keepalives_interval", socket.TCP_KEEPINTVL),
+        ("keepalives_count", socket.TCP_KEEPCNT),
+        ("tcp_user_timeout", _platform.TCP_USER_TIMEOUT),
+    ):
+        if option is not None and (value := int(values.get(name, 0))) > 0:
+            options[name] = socket.IPPROTO_TCP, option, value
+    return options
