@@ -152,21 +152,12 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
         self._hosting = hosting
 
     async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
-        """Also wait for the partitions that are being opened, and reopen those with a damaged segment."""
+        """Also wait for the partitions that are being opened."""
         await self._hosting.wait_until_open(
             ((topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions),
             request.timeout_ms,
         )
-        response = await super().delete_records(request, context)
-        timeout_s = to_timeout_s(request.timeout_ms)
-        async for topic, results in sliced(zip(request.topics, response.topics, strict=True)):
-            async for entry, result in sliced(zip(topic.partitions, results.partitions, strict=True)):
-                if result.error_code != ErrorCode.KAFKA_STORAGE_ERROR:  # also if the client is not authorized
-                    continue
-                tp = TopicPartition(topic.name, entry.partition_index)
-                if await self._hosting.delete_damaged_records(tp, entry.offset, timeout_s):
-                    result.error_code, result.low_watermark = ErrorCode.NONE, entry.offset
-        return response
+        return await super().delete_records(request, context)
 
     def _stage(self, partition: Partition, offset: int) -> int:
         return partition.plan_record_deletion(offset)

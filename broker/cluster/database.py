@@ -15,7 +15,7 @@ from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.errors import DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.writer import NewObject, Writer
 from odradek.storage.remote.layout import data_range, parse_segment_key
-from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
+from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
 
 OPERATION_TIMEOUT_S: Final = 120.0
 """Limits one attempt at a catalog operation, which may change many rows."""
@@ -318,6 +318,50 @@ class ClusterDatabase:
         arguments = self.writer.id, list(topic_ids), min_age_ms, max_count
         return [row[0] for row in await self.catalog_connection.fetch(query, *arguments, timeout_s=OPERATION_TIMEOUT_S)]
 
+    # --- repairs ---
+
+    async def repair_partition(
+        self, partition: TopicIdPartition, objects: Sequence[NewObject], old: StoredPartition, new: StoredPartition
+    ) -> None:
+        """Atomically replace the damaged rows of a partition, and ask its owner to reload them.
+
+        Args:
+            partition: A partition that this writer does not own.
+            objects: The objects of the new segments.
+            old: The rows that the repair was planned from, with only the source writers that were fenced.
+            new: The repaired rows. If its state is None, only segments change, and the owner may be live.
+
+        Raises:
+            PreconditionFailed: The rows have changed, or the partition has a live owner.
+        """
+        removed, added = set(old.segments) - set(new.segments), set(new.segments) - set(old.segments)
+        await self._operation(
+            "repair_partition",
+            *(partition.topic_id, partition.partition, objects, sorted(segment.segment_id for segment in removed)),
+            *(_segment_rows(sorted(added)), old.source_writers, old.offloaded_offset),
+            *(new.log_start_offset, new.offloaded_offset, new.state),
+        )
+
+    async def list_repair_requests(self) -> list[Row]:
+        """Return the id, topic id, partition index and damaged segment ids of the requests for this writer."""
+        query = """
+            SELECT request_id, topic_id, partition, damaged_segment_ids FROM odradek.repair_requests
+            JOIN odradek.partitions USING (topic_id, partition) WHERE owner = $1 ORDER BY request_id
+        """
+        return await self.catalog_connection.fetch(query, self.writer.id)
+
+    async def delete_repair_request(self, request_id: bytes) -> None:
+        """Report that a request has been handled."""
+        query = "DELETE FROM odradek.repair_requests USING odradek.lock_writer($1) WHERE request_id = $2"
+        await self._change(self.catalog_connection, query, request_id)
+
+    async def reload_segments(self, partition: TopicIdPartition, remote: RemoteLog) -> None:
+        """Apply the replacements of a repair to the segments of an owned partition."""
+        async with self._operation_lock:  # so that `remote` includes exactly this writer's committed changes
+            for stored in (await self.read_partitions([partition])).values():
+                listed, current = set(remote), set(stored.segments)
+                remote.replace(listed - current, current - listed)
+
     # --- garbage collection ---
 
     async def delete_removed_topics(self, topic_ids: Iterable[bytes], metadata_offset: int) -> None:
@@ -340,7 +384,10 @@ class ClusterDatabase:
 
     async def read_object_floors(self) -> dict[int, int | None]:
         """Return for each writer the lowest object number that it may still register, or None if it is fenced."""
-        query = "SELECT writer_id, object_floor FROM odradek.writers LEFT JOIN odradek.heartbeats USING (writer_id)"
+        query = """
+            SELECT writer_id, CASE WHEN is_live THEN coalesce(object_floor, 0) END  -- a command has no heartbeats
+            FROM odradek.writers LEFT JOIN odradek.heartbeats USING (writer_id)
+        """
         return {row[0]: row[1] for row in await self.read_durably(self.catalog_connection, query)}
 
     async def find_unregistered(self, keys: Sequence[str]) -> list[str]:

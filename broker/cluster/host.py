@@ -26,6 +26,7 @@ from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
 from odradek.broker.cluster.wal.log import WriteAheadLog
+from odradek.broker.cluster.wal.reader import CorruptWal
 from odradek.broker.cluster.wal.replay import Replay, replay_wals
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
@@ -290,34 +291,13 @@ class ClusterHosting:
             await asyncio.wait([self._tasks.spawn("log start", commit())], timeout=timeout_s)
         return tuple(advanced)
 
-    async def delete_damaged_records(self, tp: TopicPartition, offset: int, timeout_s: float) -> bool:
-        """Reopen a partition from `offset` if a damaged segment that ends there keeps it offline.
-
-        Args:
-            tp: The offline partition.
-            offset: The new log start offset.
-            timeout_s: Maximum time to wait for the commit. The partition is opened afterwards.
-
-        Returns:
-            Whether `offset` has become the log start offset in time.
-        """
-        is_deleted = False
-
-        async def commit() -> None:
-            nonlocal is_deleted
-            slot, segment = self._slots.get(tp), self._damaged_segments.get(tp)
-            if slot is None or slot.state is not _State.OFFLINE or segment is None:
-                return
-            if (segment.partition, segment.end_offset) == (slot.id, offset):
-                await self._context.database.advance_log_starts({slot.id: offset})
-                logger.warning("records deleted to skip a damaged segment partition=%s log_start_offset=%d", tp, offset)
-                is_deleted = True
-                self._forget_failures(tp)
-                self._tasks.spawn("retry", self._retry_later(slot, 0))
-
-        if tp in self._damaged_segments and not self._is_closed:
-            await asyncio.wait([self._tasks.spawn("log start", commit())], timeout=timeout_s)
-        return is_deleted
+    def release_offline(self, partition: TopicIdPartition) -> bool:
+        """Release a partition if it is offline, and try to open it again without delay. Return whether it was."""
+        slot = self._slots.get(TopicPartition(partition.topic, partition.partition))
+        if slot is None or slot.id != partition or slot.state is not _State.OFFLINE:
+            return False
+        self._tasks.spawn("retry", self._retry_later(slot, 0))
+        return True
 
     def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
         topic, index = ref
@@ -432,7 +412,8 @@ class ClusterHosting:
         if isinstance(failure, DamagedSegment):
             segment = self._damaged_segments[slot.tp] = failure.segment
             self._remote_stats.damaged_segments[segment.partition, segment.base_offset] = reason
-            reason += f"; restore the object, or delete all records before offset {segment.end_offset}"
+        if isinstance(failure, DamagedSegment | CorruptWal):
+            reason += "; put the object back, or run `odradek cluster repair`"
         if isinstance(failure, StorageFailure) and failure.is_transient:
             logger.warning("partition waits for an available log directory partition=%s reason=%s", slot.tp, failure)
             self._tasks.spawn("retry", self._retry_later(slot, RETRY_DELAY_S))

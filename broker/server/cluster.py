@@ -31,6 +31,7 @@ from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
 from odradek.broker.cluster.peers.client import PeerClient
 from odradek.broker.cluster.peers.security import load_peer_security
+from odradek.broker.cluster.repair_requests import RepairRequestHandler
 from odradek.broker.cluster.schema import ClusterInfo
 from odradek.broker.cluster.startup import (
     claim_store,
@@ -397,6 +398,8 @@ class ClusterMode:
         self.hydrator.start()
         self.compaction_uploader.start()
         self.host.start()
+        repairs = RepairRequestHandler(context, self.offloader, self.compaction_uploader, self.host.release_offline)
+        context.tasks.spawn("repair requests", repairs.run())
 
     async def _start_leadership(self) -> None:
         self.leadership.start()

@@ -102,6 +102,17 @@ class CompactionUploader:
                 await asyncio.sleep(0)
         return (bool(replacements) and await self._replace(replacements)) or has_progressed
 
+    async def upload_if_cached(self, owned: OwnedPartition, row: RemoteSegment) -> bool:
+        """Replace a damaged segment if the local log has its records. Return False if the call must be repeated."""
+        log = owned.partition.log
+        if not self._is_owned(owned) or log.state.outdated_offsets:
+            return False
+        start_offset = max(row.base_offset, log.state.segments.first().base_offset)
+        if start_offset > max(row.base_offset, log.log_start_offset) or row.pack_key is None:  # see `find_run`
+            return True
+        planned = plan_segments(owned.id, log, start_offset, row.end_offset)
+        return await self._replace([_Replacement(owned, [row], planned, None)])
+
     def _plan(self, owned: OwnedPartition) -> _Replacement | None:
         log, remote = owned.partition.log, owned.remote
         state = log.state

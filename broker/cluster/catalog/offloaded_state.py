@@ -9,6 +9,14 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.metadata import RemoteLog
 
 
+def read_state(stored: StoredPartition) -> StoredState:
+    """Return a partition's state at its offloaded offset, or raise CorruptSnapshot."""
+    state = StoredState(0, 0, 0, [], []) if stored.state is None else decode_state(stored.state)
+    if state.end_offset != stored.offloaded_offset:
+        raise CorruptSnapshot(f"the partition state is for offset {state.end_offset}, not {stored.offloaded_offset}")
+    return state
+
+
 def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
     """Make a new, empty log continue at the offloaded offset. Creates a few files; may run in any thread.
 
@@ -26,9 +34,6 @@ def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
         CorruptSnapshot: The stored state is damaged, or has an unknown version.
         StorageFailure: A file operation failed.
     """
-    state = StoredState(0, 0, 0, [], []) if stored.state is None else decode_state(stored.state)
-    if state.end_offset != stored.offloaded_offset:
-        raise CorruptSnapshot(f"the partition state is for offset {state.end_offset}, not {stored.offloaded_offset}")
     remote = RemoteLog(stored.segments)
-    restore_state(log, state, remote, min(stored.log_start_offset, stored.offloaded_offset))
+    restore_state(log, read_state(stored), remote, min(stored.log_start_offset, stored.offloaded_offset))
     return remote

@@ -51,7 +51,7 @@ class CorruptWal(ClusterError):
 
 
 @dataclass(slots=True)
-class _Range:
+class EntryRange:
     """Wanted entries in bytes [start, end) of an object, or of a payload if `key` is None."""
 
     key: str | None
@@ -88,10 +88,10 @@ async def read_wal(
     deferred: set[PartitionKey] = set()
     while rows := await context.database.read_wal(source_writer_id, sequence, PAGE_BYTES):
         sequence = rows[-1].sequence
-        ranges: deque[_Range] = deque()
+        ranges: deque[EntryRange] = deque()
         for row in rows:
             try:
-                ranges += _find_ranges(row, wanted)
+                ranges += find_ranges(row, wanted)
             except ValueError as error:
                 message = f"cannot read row {row.sequence} of the WAL of writer {source_writer_id:016x}: {error}"
                 raise CorruptWal(message, set(wanted)) from None
@@ -129,8 +129,9 @@ async def read_wal(
         raise CorruptWal(f"the WAL of writer {source_writer_id:016x} has damaged or missing records", damaged)
 
 
-def _find_ranges(row: WalRow, wanted: Mapping[PartitionKey, int]) -> list[_Range]:
-    ranges: list[_Range] = []
+def find_ranges(row: WalRow, wanted: Mapping[PartitionKey, int]) -> list[EntryRange]:
+    """Locate the entries of a row that end above the wanted offsets, or raise ValueError if the row is damaged."""
+    ranges: list[EntryRange] = []
     for entry in decode_directory(row.directory):
         if entry.end_offset <= wanted.get((entry.topic_id, entry.partition), entry.end_offset):
             continue
@@ -139,16 +140,16 @@ def _find_ranges(row: WalRow, wanted: Mapping[PartitionKey, int]) -> list[_Range
         key = None if entry.source == INLINE else row.object_keys[entry.source - 1]
         last, end = ranges[-1] if ranges else None, entry.position + entry.size
         if key is None:
-            ranges.append(_Range(None, 0, len(row.payload), [entry], memoryview(row.payload)))
+            ranges.append(EntryRange(None, 0, len(row.payload), [entry], memoryview(row.payload)))
         elif last is not None and (last.key, last.end) == (key, entry.position) and end - last.start <= MAX_RANGE_BYTES:
             last.end = end
             last.entries.append(entry)
         else:
-            ranges.append(_Range(key, entry.position, end, [entry]))
+            ranges.append(EntryRange(key, entry.position, end, [entry]))
     return ranges
 
 
-async def _read_range(context: ClusterContext, item: _Range) -> None:
+async def _read_range(context: ClusterContext, item: EntryRange) -> None:
     assert item.key is not None
     backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
     while True:

@@ -21,9 +21,14 @@ def run(arguments: Sequence[str]) -> int:
         from odradek.broker.tools.cli import migration
 
         return migration.run(arguments[0], arguments[1:])
+    if arguments and arguments[0] in ("verify", "repair"):
+        from odradek.broker.tools.cli import cluster_repair
+
+        return cluster_repair.run(arguments[0], arguments[1:])
     parser = CommandParser(
         "cluster",
-        "Print the cluster ID or the brokers. To migrate between a single node and a cluster, see "
+        "Print the cluster ID or the brokers. After the loss of an object, see `odradek cluster verify --help` and "
+        "`odradek cluster repair --help`. To migrate between a single node and a cluster, see "
         "`odradek cluster import --help`, `odradek cluster export --help` and `odradek cluster activate --help`.",
     )
     parser.add_argument(

@@ -64,7 +64,6 @@ def run(arguments: Sequence[str]) -> int:
                 changes = repairer.plan(progress.advance)
             print_changes(changes, as_json=options.json)
             unrepaired = [change for change in changes if change.kind == "unrepaired"]
-            change_count = len(changes) - len(unrepaired)
             if options.execute:
                 with ProgressBar("repairing", len(repairer.logs)) as progress:
                     repairer.apply(progress.advance)
@@ -74,15 +73,23 @@ def run(arguments: Sequence[str]) -> int:
                         Change("unrepaired", f.path, f.description, f.position) for f in findings if f.is_error
                     ]
                     print_changes(unrepaired, as_json=options.json)
+                    changes = [*changes, *unrepaired]
     except (RepairError, VerificationError) as error:
         raise CommandError(str(error), status=EXIT_CANNOT_REPAIR) from error
     except (OSError, StorageError) as error:
         raise CommandError(f"{error}; fix the cause and run the repair again", status=EXIT_CANNOT_REPAIR) from error
+    return print_summary(changes, is_executed=options.execute, as_json=options.json)
+
+
+def print_summary(changes: Sequence[Change], *, is_executed: bool, as_json: bool) -> int:
+    """Print the last line of a report, and return the exit status."""
+    unrepaired = [change for change in changes if change.kind == "unrepaired"]
+    change_count = len(changes) - len(unrepaired)
     lost_count = sum(len(change.offsets or ()) for change in changes if change.kind == "lost")
-    is_pending = change_count and not options.execute
-    if options.json:
+    is_pending = change_count and not is_executed
+    if as_json:
         counts = {"changes": change_count, "lostOffsets": lost_count, "unrepaired": len(unrepaired)}
-        print_json({"type": "summary", "executed": options.execute, **counts})
+        print_json({"type": "summary", "executed": is_executed, **counts})
     else:
         hint = "; this was a dry run, add --execute to make the changes" if is_pending else ""
         print_lines([f"{change_count} changes, {lost_count} lost offsets, {len(unrepaired)} unrepaired{hint}"])

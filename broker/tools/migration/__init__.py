@@ -1,1 +1,1 @@
-"""Offline migration between a single node and a cluster: `odradek cluster import`, `export` and `activate`."""
+"""The `odradek cluster` commands that use the database and the object store directly."""

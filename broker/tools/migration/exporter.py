@@ -2,6 +2,8 @@
 
 Each log is built as by a new leader: it is restored at its offloaded offset, the write-ahead logs are replayed, and all
 remote segments are downloaded. No broker starts on incomplete directories, and a repeated export empties them.
+
+A damaged partition is exported as `odradek cluster repair` would leave it, but that repair is not committed.
 """
 
 from __future__ import annotations
@@ -9,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import os.path
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
+from tempfile import TemporaryFile
 from typing import Final
 
-from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.hydration import DamagedSegment, LogHydrator
 from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
@@ -27,16 +30,19 @@ from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import image_records
 from odradek.broker.remote.fence import adopt_claim
+from odradek.broker.tools.migration.partition_repair import PartitionRepair
 from odradek.broker.tools.migration.session import (
     MigrationError,
     MigrationSummary,
     connect,
     deactivate,
-    read_cluster,
+    read_complete_cluster,
     single_node_config,
 )
+from odradek.broker.tools.migration.verifier import ClusterVerifier, check_rows
+from odradek.broker.tools.repair.plan import Change
 from odradek.broker.tools.tiered.directories import TargetDirs
-from odradek.broker.tools.tiered.inventory import DATA_CONCURRENCY, Progress, ProgressCounter
+from odradek.broker.tools.tiered.inventory import DATA_CONCURRENCY, Progress, ProgressCounter, for_each
 from odradek.broker.tools.tiered.restore import write_metadata_log
 from odradek.config.builders import build_broker_config, cordoned_log_dirs
 from odradek.config.constants import LONG_MAX
@@ -46,6 +52,8 @@ from odradek.storage.dirs.loader import CHECKPOINT_FILES
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import OffsetOutOfRange
+from odradek.storage.log.cluster_state import StoredState, encode_stored_state
 from odradek.storage.log.hydration import needs_hydration
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.snapshot import encode_snapshot, snapshot_path
@@ -80,6 +88,7 @@ class ClusterExport:
         self._placement: dict[TopicIdPartition, LogDir] = {}
         self._checkpoints: dict[tuple[str, str], dict[TopicPartition, int]] = defaultdict(dict)  # by directory and file
         self._size_bytes = 0
+        self._changes: list[Change] = []
 
     def run(self) -> MigrationSummary:
         """Deactivate the cluster and export it.
@@ -94,11 +103,7 @@ class ClusterExport:
 
     async def _export(self) -> MigrationSummary:
         async with connect(self._resolver) as context:
-            database, cluster = context.database, await read_cluster(context.database)
-            if not cluster.has_metadata:
-                raise MigrationError("the cluster has no metadata: it has never run, or its import is incomplete")
-            if await context.store.get_owner() != cluster.cluster_id:
-                raise MigrationError(f"{context.store.url} is not the object store of cluster {cluster.cluster_id}")
+            database, cluster = context.database, await read_complete_cluster(context)
             await deactivate(database)
             self._notify("the cluster is inactive; `odradek cluster activate` lets brokers join it again")
             image = await load_image(database, cluster.cluster_id)
@@ -107,9 +112,15 @@ class ClusterExport:
             [row] = await database.catalog_connection.fetch(
                 "SELECT coalesce(sum(size), 0)::bigint FROM odradek.segments"
             )
-            with self._progress("downloading", row[0]) as counter:
+            with self._progress("downloading", row[0] + len(partitions)) as counter:
                 for start in range(0, len(partitions), MAX_OPEN_LOGS):
-                    await self._write_logs(context, image, partitions[start : start + MAX_OPEN_LOGS], counter)
+                    ids = partitions[start : start + MAX_OPEN_LOGS]
+                    stored = dict.fromkeys(ids, StoredPartition(0, 0, None, (), []))
+                    stored |= await database.read_partitions(ids)
+                    for key in await self._write_logs(context, image, stored, counter):
+                        repaired = await self._repair(replace(context, image=lambda: image), key, stored[key])
+                        if failures := await self._write_logs(context, image, {key: repaired}, counter):
+                            raise MigrationError(f"cannot export {key}: {failures[key]}")
             for log_dir in self._dirs.log_dirs:
                 for name in CHECKPOINT_FILES:
                     write_offsets(self._fs, os.path.join(log_dir.path, name), self._checkpoints[log_dir.path, name])
@@ -121,7 +132,9 @@ class ClusterExport:
             await database.metadata_connection.fetch("SELECT odradek.lock_writer($1)", context.writer.id)
             self._dirs.commit()
             await self._report_topic_defaults(context)
-        return MigrationSummary(cluster.cluster_id, len(image.topics_by_id), len(partitions), self._size_bytes)
+        return MigrationSummary(
+            cluster.cluster_id, len(image.topics_by_id), len(partitions), self._size_bytes, self._changes
+        )
 
     async def _report_topic_defaults(self, context: ClusterContext) -> None:
         """Compare the static config with that of the latest broker. A shorter retention would delete records."""
@@ -145,27 +158,58 @@ class ClusterExport:
         return list(self._placement)
 
     async def _write_logs(
-        self, context: ClusterContext, image: MetadataImage, ids: Sequence[TopicIdPartition], counter: ProgressCounter
-    ) -> None:
-        stored = dict.fromkeys(ids, StoredPartition(0, 0, None, (), [])) | await context.database.read_partitions(ids)
+        self,
+        context: ClusterContext,
+        image: MetadataImage,
+        stored: Mapping[TopicIdPartition, StoredPartition],
+        counter: ProgressCounter,
+    ) -> dict[TopicIdPartition, object]:
+        """Write logs, and return the failures that damage may have caused. Those logs are deleted."""
+        failures: dict[TopicIdPartition, object] = {
+            key: damage.description for key, rows in stored.items() for damage in check_rows(key, rows)
+        }
+
+        def on_replayed(key: TopicIdPartition, failure: Exception | None) -> None:
+            if failure is not None:
+                failures[key] = failure
+
+        async def complete(key: TopicIdPartition) -> None:
+            try:
+                await _download(context, logs[key], stored[key].log_start_offset, counter)
+            except (DamagedSegment, OffsetOutOfRange) as failure:
+                failures[key] = failure
+            else:
+                self._close_log(logs[key], self._placement[key])
+
         with ExitStack() as stack:
+            ids, replays = [key for key in stored if key not in failures], []
             logs = {key: stack.enter_context(closing(self._create_log(key, image))) for key in ids}
             for key, log in logs.items():
                 restore_log(log, stored[key])
-            await _replay(context, logs, stored)
-            slots = asyncio.Semaphore(DATA_CONCURRENCY)
+                sources = list(stored[key].source_writers)
+                replays.append(Replay((key.topic_id, key.partition), log, sources, partial(on_replayed, key)))
+            await replay_wals(context, replays)
+            await for_each(
+                [key for key in ids if key not in failures], complete, DATA_CONCURRENCY, nullcontext(counter)
+            )
+        for key in failures.keys() & logs.keys():
+            for entry in self._fs.list_dir(logs[key].path):
+                self._fs.unlink(os.path.join(logs[key].path, entry.name))
+        return failures
 
-            async def complete(key: TopicIdPartition) -> None:
-                async with slots:
-                    await _download(context, logs[key], stored[key].log_start_offset, counter)
-                self._close_log(logs[key], self._placement[key])
-
-            try:
-                async with asyncio.TaskGroup() as group:
-                    for key in ids:
-                        group.create_task(complete(key))
-            except ExceptionGroup as errors:
-                raise errors.exceptions[0] from None
+    async def _repair(self, context: ClusterContext, key: TopicIdPartition, stored: StoredPartition) -> StoredPartition:
+        """Return the rows of a repaired partition. The cluster later deletes the new objects as orphans."""
+        findings = (await ClusterVerifier(context, self._progress, download=True).verify([key])).get(key, [])
+        if unfit := [each for each in findings if each.kind == "database"]:
+            self._changes.append(Change("unrepaired", str(key), f"{unfit[0].description}; exported without records"))
+            offset = max(stored.log_start_offset, stored.offloaded_offset)
+            return StoredPartition(offset, offset, encode_stored_state(StoredState(offset, 0, 0, [], [])), (), [])
+        await context.store.claim(context.image().cluster_id, is_shared=True)
+        with TemporaryFile() as file:
+            repair = PartitionRepair(context, key, stored, file)
+            await repair.plan(findings, self._progress)
+            self._changes += repair.changes
+            return (await repair.upload())[1]
 
     def _create_log(self, key: TopicIdPartition, image: MetadataImage) -> PartitionLog:
         return PartitionLog.open(
@@ -214,24 +258,6 @@ class ClusterExport:
             else:
                 configs[kind, name] = dict(values)
         return replace(image, topics_by_id=topics, configs=configs, brokers={})
-
-
-async def _replay(
-    context: ClusterContext,
-    logs: Mapping[TopicIdPartition, PartitionLog],
-    stored: Mapping[TopicIdPartition, StoredPartition],
-) -> None:
-    def check(key: TopicIdPartition, failure: Exception | None) -> None:
-        if failure is not None:
-            raise MigrationError(f"cannot replay the latest records of {key}: {failure}")
-
-    await replay_wals(
-        context,
-        [
-            Replay((key.topic_id, key.partition), log, list(stored[key].source_writers), partial(check, key))
-            for key, log in logs.items()
-        ],
-    )
 
 
 async def _download(context: ClusterContext, log: PartitionLog, start_offset: int, counter: ProgressCounter) -> None:

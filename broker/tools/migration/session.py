@@ -10,7 +10,7 @@ An inactive cluster without metadata is being imported. An inactive cluster with
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
@@ -18,6 +18,7 @@ import asyncpg
 
 from odradek.broker.cluster.connection import transaction
 from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
@@ -25,6 +26,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.tools.repair.plan import Change
 from odradek.config.builders import build_cluster_config
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.clock import SystemRng
@@ -49,6 +51,8 @@ class MigrationSummary(NamedTuple):
     topic_count: int
     partition_count: int
     size_bytes: int
+    changes: Sequence[Change] = ()
+    """How an export has changed its copies of damaged partitions."""
 
 
 class ClusterState(NamedTuple):
@@ -102,6 +106,21 @@ async def read_cluster(database: ClusterDatabase) -> ClusterState:
     return ClusterState(*(await connection.fetch_once(query))[0])
 
 
+async def read_complete_cluster(context: ClusterContext) -> ClusterState:
+    """Like `read_cluster`, but also raise MigrationError if the cluster has no metadata, or another object store."""
+    cluster = await read_cluster(context.database)
+    if not cluster.has_metadata:
+        raise MigrationError("the cluster has no metadata: it has never run, or its import is incomplete")
+    if await context.store.get_owner() != cluster.cluster_id:
+        raise MigrationError(f"{context.store.url} is not the object store of cluster {cluster.cluster_id}")
+    return cluster
+
+
+async def load_cluster(context: ClusterContext) -> MetadataImage:
+    """Return the current metadata. Raises like `read_complete_cluster`."""
+    return await load_image(context.database, (await read_complete_cluster(context)).cluster_id)
+
+
 async def begin_import(database: ClusterDatabase, source: str) -> bool:
     """Register the writer, and return whether the work of an import from another `source` has been discarded."""
 
@@ -136,12 +155,8 @@ async def complete_import(database: ClusterDatabase, metadata_end_offset: int, s
     await database.metadata_connection.run(complete, timeout_s=600, transfer_s=600)
 
 
-async def deactivate(database: ClusterDatabase) -> None:
-    """Keep brokers from joining, and register the writer. Waits for the sessions of crashed brokers to expire.
-
-    Raises:
-        MigrationError: A broker is running. The cluster stays active.
-    """
+async def fence_crashed_brokers(database: ClusterDatabase) -> None:
+    """Fence all brokers if none sends a heartbeat within its session timeout. A running broker fences the others."""
     loop = asyncio.get_running_loop()
     members = await database.list_members()
     deadline_s = loop.time() + max((member.session_timeout_ms for member in members), default=0) / 1000
@@ -150,6 +165,25 @@ async def deactivate(database: ClusterDatabase) -> None:
     if loop.time() >= deadline_s:
         for member in members:
             await database.fence(member.writer_id, member.heartbeat_counter)
+
+
+async def register_writer(database: ClusterDatabase) -> None:
+    """Register the writer without deactivating the cluster, and fence that of any other command."""
+
+    async def register(session: asyncpg.Connection) -> None:
+        async with transaction(session):
+            await _register(session, database.writer)
+
+    await database.metadata_connection.run(register)
+
+
+async def deactivate(database: ClusterDatabase) -> None:
+    """Keep brokers from joining, and register the writer. Waits for the sessions of crashed brokers to expire.
+
+    Raises:
+        MigrationError: A broker is running. The cluster stays active.
+    """
+    await fence_crashed_brokers(database)
 
     async def update(session: asyncpg.Connection) -> None:
         async with transaction(session):

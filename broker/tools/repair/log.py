@@ -128,7 +128,7 @@ class LogRepair:
             if offsets := range(start_offset, self.end_offset):
                 if self.context.remote:  # a log that starts at its end would leave a hole between the tiers
                     self.end_offset = start_offset
-                    self._new_segment = self._append(_build_placeholder(min(len(offsets), MAX_RELATIVE_OFFSET)))
+                    self._new_segment = self._append(build_placeholder(min(len(offsets), MAX_RELATIVE_OFFSET)))
                 self.changes.append(Change("lost", self._new_segment_path(), "all segments are missing", None, offsets))
         for base_offset, next_base_offset in zip(base_offsets, [*base_offsets[1:], None], strict=False):
             path = self.segments[base_offset]
@@ -376,7 +376,7 @@ class LogRepair:
             return b""
         self._report("lost", position, reason, range(self.end_offset, end_offset))
         if self.context.content_type is not LogContentType.METADATA:
-            return self._append(_build_placeholder(count))
+            return self._append(build_placeholder(count))
         no_op = (None, encode_metadata_record(NoOpRecord(), 0))  # KRaft does not accept empty batches
         return b"".join(
             self._append(build_batch([no_op] * min(remaining, _NO_OPS_PER_BATCH)))
@@ -487,7 +487,8 @@ def _list_dir(fs: FileSystem, directory: str) -> list[DirEntry]:
     return fs.list_dir(directory) if fs.exists(directory) else []
 
 
-def _build_placeholder(offset_count: int) -> bytearray:
+def build_placeholder(offset_count: int) -> bytearray:
+    """Return an empty batch that stands for lost offsets."""
     return assemble_batch(BatchHeader(0, 0, 0, MAGIC_V2, 0, 0, offset_count - 1, -1, -1, -1, -1, -1, 0), b"")
 
 

@@ -234,7 +234,9 @@ def test_unfit_input_is_rejected_and_a_tiered_topic_stays_tiered(
     assert_fails(migrate("import", node, cluster), "already holds")
 
     target = broker_factory(tiered_properties(other.store_directory), start=False)
-    assert migrate("export", target, cluster).returncode == 0
+    min(cluster.store_directory.rglob("*.indexes")).unlink()
+    result = migrate("export", target, cluster)
+    assert result.returncode == 1 and "rebuilt: t-0" in result.stdout and "lost:" not in result.stdout, result
     target.start()
     with RawClient((target.host, target.port)) as client:
         wait_until_remote_only(target, "t", append_numbered(client, "t", 2))

@@ -1,0 +1,70 @@
+"""A broker's part in `odradek cluster repair`, which sends requests through the database."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Final
+
+from odradek.broker.cluster.catalog.compaction import RETRY_BACKOFF_S, CompactionUploader
+from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.errors import PreconditionFailed
+from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
+from odradek.storage.remote.metadata import TopicIdPartition
+
+logger: Final = logging.getLogger(__name__)
+
+MIN_INTERVAL_S: Final = 0.25
+
+
+@dataclass(frozen=True)
+class RepairRequestHandler:
+    """Handles the requests for the partitions that this broker owns.
+
+    Attributes:
+        context: The shared state.
+        offloader: Offloads records whose WAL objects may be damaged.
+        uploader: Replaces damaged segments with uploads from the local log.
+        release_offline: Releases a partition if it is offline, and returns whether it was.
+    """
+
+    context: ClusterContext
+    offloader: Offloader
+    uploader: CompactionUploader
+    release_offline: Callable[[TopicIdPartition], bool]
+
+    async def run(self) -> None:
+        """Look for requests after each notification. The command repeats its notification while it waits."""
+        database, is_due = self.context.database, asyncio.Event()
+        database.notification_listeners.append(is_due.set)
+        while True:
+            await is_due.wait()
+            is_due.clear()
+            for request_id, topic_id, index, damaged_ids in await database.list_repair_requests():
+                topic = self.context.image().topics_by_id.get(topic_id)
+                if topic is None or await self._handle(TopicIdPartition(topic_id, topic.name, index), set(damaged_ids)):
+                    await database.delete_repair_request(request_id)
+                else:
+                    is_due.set()
+            await asyncio.sleep(MIN_INTERVAL_S)
+
+    async def _handle(self, partition: TopicIdPartition, damaged_ids: Collection[bytes]) -> bool:
+        """Return False if the request must be handled again, as for a partition that is being opened."""
+        if (owned := self.context.owned.get(partition)) is None:
+            return self.release_offline(partition)
+        await self.context.database.reload_segments(partition, owned.remote)
+        await self.offloader.offload([owned])
+        try:
+            for segment in [segment for segment in owned.remote if segment.segment_id in damaged_ids]:
+                if not await self.uploader.upload_if_cached(owned, segment):
+                    return False
+        except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as error:
+            if isinstance(error, StorageFailure) and not error.is_transient:
+                raise
+            logger.warning("cannot replace a damaged segment partition=%s reason=%s", partition, error)
+            await asyncio.sleep(RETRY_BACKOFF_S)
+            return False
+        return True
