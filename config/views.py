@@ -266,6 +266,7 @@ class ClusterConfig(NamedTuple):
     offload_bytes: int = key("odradek.cluster.checkpoint.bytes")
     maintenance_interval_ms: int = key("odradek.cluster.maintenance.interval.ms")
     object_deletion_delay_ms: int = key("odradek.cluster.object.deletion.delay.ms")
+    clock_max_skew_ms: int = key("odradek.cluster.clock.max.skew.ms")
     metadata_max_staleness_ms: int = key("odradek.cluster.metadata.max.staleness.ms")
 
 

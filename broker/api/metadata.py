@@ -13,7 +13,8 @@ Metadata (key 3), versions 0 to 13:
 
 DescribeCluster (key 60), versions 0 to 2: v1 adds the endpoint type and v2 adds fenced brokers.
 
-DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966).
+DescribeTopicPartitions (key 75), version 0: a paginated partition listing (KIP-966). A partition that its leader in a
+cluster cannot open is listed without a leader. Metadata keeps naming that leader, which retries opening it.
 
 In cluster mode, listings and requests for unknown topics first wait briefly for the changes of other brokers.
 
@@ -27,18 +28,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from functools import cache
 
-from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.base import Controller, PartitionProblem
 from odradek.broker.metadata.controller.result import unlimited_quota
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
-from odradek.broker.security.acl import CLUSTER_CREATE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
+from odradek.broker.security.acl import CLUSTER_CREATE, CLUSTER_DESCRIBE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.serde import encode_incrementally
@@ -66,12 +67,14 @@ from odradek.protocol.messages.metadata import (
 )
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.segment.names import is_valid_topic_name
+from odradek.storage.types import TopicPartition
 
 AUTHORIZED_OPERATIONS_OMITTED = -(2**31)
 
 logger = logging.getLogger(__name__)
 
 NO_CONTROLLER = -1
+MAX_REASON_LENGTH = 1000
 FIRST_VERSION_WITH_TOPIC_ID_LOOKUP = 12
 FIRST_VERSION_WITH_THROTTLE = 3
 """From this version on, throttle_time_ms is the first field of the response."""
@@ -180,7 +183,12 @@ def _find_offline_replicas(image: MetadataImage, partition: PartitionImage) -> l
 
 
 async def describe_topic_partitions(
-    image: MetadataImage, request: DescribeTopicPartitionsRequest, context: RequestContext, *, max_partitions: int
+    image: MetadataImage,
+    request: DescribeTopicPartitionsRequest,
+    context: RequestContext,
+    *,
+    max_partitions: int,
+    find_problem: Callable[[TopicPartition, int], PartitionProblem | None] = lambda tp, leader_id: None,
 ) -> DescribeTopicPartitionsResponse:
     """Build one page of a DescribeTopicPartitions response.
 
@@ -215,7 +223,10 @@ async def describe_topic_partitions(
             continue
         first_partition = _get_first_partition(cursor, name)
         partition_count = min(remaining_partitions, max(0, len(topic.partitions) - first_partition))
-        page.append(_describe_topic(image, topic, first_partition, partition_count))
+        page.append(entry := _describe_topic(image, topic, first_partition, partition_count))
+        for row in entry.partitions:
+            if problem := find_problem(TopicPartition(name, row.partition_index), row.leader_id):
+                _add_problem(row, problem, context)
         remaining_partitions -= partition_count
         if first_partition + partition_count < len(topic.partitions):
             response.next_cursor = ResponseCursor(topic_name=name, partition_index=first_partition + partition_count)
@@ -233,6 +244,18 @@ async def describe_topic_partitions(
 
     response.topics = lazy_map(describe, page)
     return response
+
+
+def _add_problem(
+    row: DescribeTopicPartitionsResponsePartition, problem: PartitionProblem, context: RequestContext
+) -> None:
+    """The message can name paths, hosts and buckets, so it requires Describe on the cluster."""
+    is_shown = context.is_authorized(CLUSTER_DESCRIBE, audit=False)
+    row.unavailable_reason = (
+        problem.message[:MAX_REASON_LENGTH] if is_shown else f"see the log of broker {row.leader_id}"
+    )
+    if problem.is_offline:
+        row.leader_id, row.offline_replicas = NO_LEADER, row.replica_nodes
 
 
 def _get_first_partition(cursor: RequestCursor | None, name: str) -> int:
@@ -371,7 +394,11 @@ class MetadataApi:
         """Return one page of partitions, sorted by topic name."""
         await self._controller.refresh()
         return await describe_topic_partitions(
-            self._controller.image, request, context, max_partitions=self._config.max_request_partition_size_limit
+            self._controller.image,
+            request,
+            context,
+            max_partitions=self._config.max_request_partition_size_limit,
+            find_problem=self._controller.find_partition_problem,
         )
 
     async def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:

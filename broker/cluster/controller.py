@@ -12,11 +12,11 @@ records. Notifications and heartbeats wake it up.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ControllerStopped, DatabaseRegressed, WriterFenced
@@ -26,6 +26,7 @@ from odradek.broker.metadata.controller.base import (
     MAX_INLINE_OPERATION_SIZE,
     MIN_RECORDS_BETWEEN_SNAPSHOTS,
     Controller,
+    PartitionProblem,
     Planner,
     estimate_record_count,
 )
@@ -33,7 +34,13 @@ from odradek.broker.metadata.controller.brokers import BrokerRegistration, new_b
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import TopicControlContext
-from odradek.broker.metadata.errors import CommitTimeout, ControllerClosed, ControllerUnavailable, CorruptMetadata
+from odradek.broker.metadata.errors import (
+    CommitTimeout,
+    ControllerClosed,
+    ControllerUnavailable,
+    CorruptMetadata,
+    EligibleLeadersNotAvailable,
+)
 from odradek.broker.metadata.features import (
     BOOTSTRAP_METADATA_VERSION_LEVEL,
     METADATA_VERSION,
@@ -50,8 +57,10 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.records.batch import parse_header
+from odradek.protocol.stored.cluster import PartitionChangeRecord
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.types import TopicPartition
 
 R = TypeVar("R")
 
@@ -66,6 +75,16 @@ REFRESH_TIMEOUT_S: Final = 0.5
 READS_PER_STALENESS_LIMIT: Final = 20
 MIN_CONFLICT_BACKOFF_S: Final = 0.004
 MAX_CONFLICT_BACKOFF_S: Final = 0.1
+
+
+class BrokerHealth(Protocol):
+    """The part of ClusterHealth that the controller uses."""
+
+    def find_problem(self, tp: TopicPartition, leader_id: int) -> PartitionProblem | None:
+        """See `Controller.find_partition_problem`."""
+
+    async def probe_brokers(self, node_ids: Collection[int]) -> str | None:
+        """Return why one of the brokers could not release or open a partition now, or None."""
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +110,7 @@ class SharedController(Controller):
         rng: Generates topic ids, command ids and backoffs.
         run_in_executor: Runs large operations and replays.
         tasks: Owns the background tasks and receives their failures.
+        health: The reports of the brokers. None assumes that all are healthy.
 
     Attributes:
         conflict_count: The appends that failed because another broker was first.
@@ -105,10 +125,12 @@ class SharedController(Controller):
         rng: Rng,
         run_in_executor: RunInExecutor,
         tasks: TaskOwner,
+        health: BrokerHealth | None = None,
     ) -> None:
         topic_policy = topic_policy._replace(replicas=SharedReplicaPolicy())
         super().__init__(topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks)
         self._database = database
+        self._health = health
         self._running: dict[str, asyncio.Task[None]] = {}
         self._operations: dict[_Operation, None] = {}  # an ordered set; the first one may be running
         # A caller of catch_up needs a read that starts after its call. All such callers share the next one.
@@ -187,6 +209,27 @@ class SharedController(Controller):
         """Like `execute`, but wait out any outage. For the broker's own tasks, whose number is bounded."""
         result: R = await self._enqueue(lambda image, _: planner(image), validate_only=False, size=size).result
         return result
+
+    async def execute_move(self, planner: Callable[[MetadataImage], ControllerResult[R]], *, size: int) -> R:
+        """See `Controller`. The old and new leaders are probed between two operations, so that no failover waits."""
+        probed_ids: set[int] = set()
+
+        def plan(image: MetadataImage) -> ControllerResult[tuple[R, set[int]]]:
+            planned = planner(image)
+            node_ids = _find_moving_brokers(image, planned.records) - probed_ids
+            return ControllerResult([] if node_ids else planned.records, (planned.result, node_ids))
+
+        while True:
+            result, node_ids = await self.execute(plan, size=size)
+            if not node_ids:
+                return result
+            if self._health is not None and (error := await self._health.probe_brokers(node_ids)):
+                raise EligibleLeadersNotAvailable(f"No partition was moved, because {error}")
+            probed_ids |= node_ids
+
+    def find_partition_problem(self, tp: TopicPartition, leader_id: int) -> PartitionProblem | None:
+        """See `Controller`."""
+        return None if self._health is None else self._health.find_problem(tp, leader_id)
 
     async def catch_up(self) -> None:
         """Wait, for as long as it takes, until everything that was committed before this call is published.
@@ -459,6 +502,17 @@ async def load_image(database: ClusterDatabase, cluster_id: str) -> MetadataImag
             raise CorruptMetadata(f"the metadata log has a gap after offset {image.end_offset}")
         image = update[0]
     return image
+
+
+def _find_moving_brokers(image: MetadataImage, records: Sequence[object]) -> set[int]:
+    """Return the old and new leaders of the partitions that the records move from one broker to another."""
+    node_ids: set[int] = set()
+    for record in records:
+        if isinstance(record, PartitionChangeRecord):
+            leaders = {record.leader, image.topics_by_id[record.topic_id].partitions[record.partition_id].leader}
+            if len(leaders) == 2 and min(leaders) >= 0:
+                node_ids |= leaders
+    return node_ids
 
 
 def _metadata_version(image: MetadataImage) -> int:

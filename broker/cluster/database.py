@@ -26,6 +26,7 @@ MAX_MARKED_OBJECTS = 10_000
 
 MAX_DELAY_MS: Final = 1000 * 365 * 86_400_000
 """A thousand years. PostgreSQL rejects date arithmetic with the largest values of a config."""
+_NOW_MS: Final = "(extract(epoch FROM now()) * 1000)::bigint"
 
 
 class Member(NamedTuple):
@@ -44,6 +45,9 @@ class Membership(NamedTuple):
 
     members: tuple[Member, ...]
     metadata_end_offset: int
+    database_time_ms: int = 0
+    health_digest: int = 0
+    """Changes whenever the health reports of the live writers do."""
 
 
 class WalRow(NamedTuple):
@@ -129,14 +133,32 @@ class ClusterDatabase:
 
     async def heartbeat(self, timeout_s: float) -> Membership:
         """Make one attempt to send a heartbeat, or raise DatabaseUnavailable after at most `timeout_s`."""
-        writer, query = self.writer, "SELECT * FROM odradek.heartbeat($1, $2, $3, $4)"
+        query = f"""
+            SELECT m.*, {_NOW_MS} AS time_ms, coalesce(digest, 0) AS digest
+            FROM odradek.heartbeat($1, $2, $3, $4) m LEFT JOIN odradek.health_reports USING (writer_id)
+        """
+        writer = self.writer
         arguments = writer.id, writer.object_floor, writer.is_failing, writer.passed_probe_count
         try:
             rows = await self.heartbeat_connection.fetch_once(query, *arguments, timeout_s=timeout_s)
         except (WriterFenced, DatabaseRegressed) as failure:
             self.writer.fail(failure)
             raise
-        return Membership(tuple(Member(*row[:6]) for row in rows), rows[0]["metadata_end_offset"])
+        members, digest = tuple(Member(*row[:6]) for row in rows), sum(row["digest"] for row in rows)
+        return Membership(members, rows[0]["metadata_end_offset"], rows[0]["time_ms"], digest)
+
+    async def read_time_ms(self) -> int:
+        """Return the server's wall clock time. The caller need not be registered."""
+        return int((await self.catalog_connection.fetch(f"SELECT {_NOW_MS}"))[0][0])
+
+    async def publish_health_report(self, report: str) -> None:
+        """Make one attempt to replace the writer's report, or raise DatabaseUnavailable."""
+        await self.metadata_connection.fetch_once("SELECT odradek.publish_health($1, $2)", self.writer.id, report)
+
+    async def read_health_reports(self) -> dict[int, str]:
+        """Make one attempt to return the reports of the live writers by node id, or raise DatabaseUnavailable."""
+        query = "SELECT node_id, report FROM odradek.health_reports JOIN odradek.members USING (writer_id)"
+        return {row[0]: row[1] for row in await self.metadata_connection.fetch_once(query)}
 
     async def list_members(self) -> list[Member]:
         """Return the live writers. The caller need not be registered."""

@@ -59,6 +59,9 @@ MAX_RETRY_DELAY_S: Final = 120.0
 """After any other failure, such as a missing object or an invalid topic config, the delay doubles up to this."""
 MAX_REQUEST_DELAY_S: Final = 10.0
 """A partition that takes longer to open delays no more requests, because each one blocks its connection."""
+MAX_OPENING_S: Final = 15.0
+"""A partition that takes longer to open is reported as offline."""
+OFFLINE_KINDS: Final = ("open_failed", "not_released", "loading")
 PARTITIONS_PER_STEP: Final = 100
 MAX_REJECTED_PRODUCERS: Final = 10_000
 REJECTION_EXPIRY_S: Final = 300.0
@@ -66,6 +69,13 @@ EXECUTOR: Final = "partition opening"
 
 PartitionRef = tuple[str | bytes, int]
 """A topic name or id, as in a request, and a partition index."""
+
+
+class OfflineReason(NamedTuple):
+    """Why a leader does not serve a partition. `kind` is one of OFFLINE_KINDS."""
+
+    kind: str
+    message: str
 
 
 class _State(Enum):
@@ -157,6 +167,8 @@ class ClusterHosting:
         self._successors: OrderedDict[tuple[PartitionRef, int], tuple[int, int]] = OrderedDict()
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
         self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # those that keep a partition offline
+        self._open_errors: dict[TopicPartition, OfflineReason] = {}  # kept during retries
+        self._demoted_s: dict[_Slot, float] = {}  # of the DRAINING slots
         self._should_acquire = asyncio.Event()
         self._has_no_slots = asyncio.Event()
         self._tasks = context.tasks.create_child()
@@ -174,6 +186,24 @@ class ClusterHosting:
             "offline": counts[_State.OFFLINE],
             "releasing": counts[_State.DRAINING] + counts[_State.RELEASING],
         }
+
+    def find_offline(self) -> dict[TopicPartition, OfflineReason]:
+        """Return the partitions that this broker leads, and that have failed to open or take too long."""
+        error = self._context.database.catalog_connection.last_error
+        not_released = OfflineReason("not_released", error or "the previous leader has not released it")
+        loading = OfflineReason("loading", error or self._remote_stats.store_error or "its records are still loading")
+        offline, limit_s = {}, self._loop.time() - MAX_OPENING_S
+        for key, opening in self._openings.items():  # oldest first
+            if opening.started_s > limit_s:
+                break
+            tp = TopicPartition(*key)
+            offline[tp] = not_released if self._slots.get(tp) in self._acquiring else loading
+        return offline | self._open_errors
+
+    def list_draining(self, min_age_s: float) -> list[TopicIdPartition]:
+        """Return the partitions that were demoted at least `min_age_s` ago, and still wait for their offload."""
+        limit_s = self._loop.time() - min_age_s
+        return [slot.id for slot, demoted_s in self._demoted_s.items() if demoted_s <= limit_s]
 
     def start(self) -> None:
         """Start acquiring partitions. The first image must have been published."""
@@ -357,6 +387,7 @@ class ClusterHosting:
         epoch = image.topics_by_id[slot.id.topic_id].partitions[slot.id.partition].leader_epoch
         if slot.state is not _State.SERVING:
             slot.state = _State.SERVING
+            self._demoted_s.pop(slot, None)
             self._forget_failures(slot.tp)
             partition.reconfigure(self._partitions.get_log_config(slot.tp.topic, image))
             self._partitions.add(partition)
@@ -378,6 +409,7 @@ class ClusterHosting:
         if slot.state is _State.SERVING and topic is not None:
             assert slot.owned is not None
             slot.state, successor = _State.DRAINING, topic.partitions[slot.id.partition]
+            self._demoted_s[slot] = self._loop.time()
             self._partitions.remove(slot.tp)
             slot.owned.partition.update_leader_and_isr(successor.leader, successor.leader_epoch, (), 1)
         else:
@@ -387,6 +419,7 @@ class ClusterHosting:
     def _begin_release(self, slot: _Slot) -> None:
         """Stop using a partition that was deleted, was never served, or is offloaded."""
         slot.state = _State.RELEASING
+        self._demoted_s.pop(slot, None)
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
         if slot.task is not None and slot.task not in self._creations:
@@ -414,6 +447,7 @@ class ClusterHosting:
             self._remote_stats.damaged_segments[segment.partition, segment.base_offset] = reason
         if isinstance(failure, DamagedSegment | CorruptWal):
             reason += "; put the object back, or run `odradek cluster repair`"
+        self._open_errors[slot.tp] = OfflineReason("open_failed", reason)
         if isinstance(failure, StorageFailure) and failure.is_transient:
             logger.warning("partition waits for an available log directory partition=%s reason=%s", slot.tp, failure)
             self._tasks.spawn("retry", self._retry_later(slot, RETRY_DELAY_S))
@@ -428,6 +462,7 @@ class ClusterHosting:
 
     def _forget_failures(self, tp: TopicPartition) -> None:
         self._backoffs.pop(tp, None)
+        self._open_errors.pop(tp, None)
         self._forget_damage(tp)
 
     def _forget_damage(self, tp: TopicPartition) -> None:

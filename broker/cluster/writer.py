@@ -45,6 +45,7 @@ class Writer:
         failure: The argument of `on_failure`, once it has been called.
         is_failing: Whether the watchdog has found that this broker cannot use PostgreSQL or the object store.
         passed_probe_count: The watchdog's successful probes since then. Heartbeats publish both.
+        clock_error: How this broker's clock disagrees with PostgreSQL's, or None if they agree.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class Writer:
         self.failure: ClusterError | None = None
         self.is_failing = False
         self.passed_probe_count = 0
+        self.clock_error: str | None = None
         self._on_failure = on_failure
         self._next_number = 0
         self._unresolved_numbers: set[int] = set()

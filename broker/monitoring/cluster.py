@@ -9,9 +9,11 @@ from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.host import ClusterHosting
+from odradek.broker.cluster.membership.health import ClusterHealth
 from odradek.broker.cluster.membership.leadership import LeadershipManager
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.wal.log import WriteAheadLog
@@ -34,6 +36,8 @@ class ClusterMonitor:
     peer_offsets: PeerOffsets
     host: ClusterHosting
     leadership: LeadershipManager
+    health: ClusterHealth
+    clock: ClusterClock
 
     @property
     def connections(self) -> dict[str, DatabaseConnection]:
@@ -58,10 +62,13 @@ class ClusterMonitor:
         return writer.has_lease() and writer.node_id == min((b.broker_id for b in image.unfenced_brokers()), default=-1)
 
     def find_problems(self) -> Iterator[RemoteProblem]:
-        """Yield the faults of PostgreSQL, the write-ahead log and offloads."""
-        database = self.context.database
-        if reason := database.heartbeat_connection.last_error or database.wal_connection.last_error:
+        """Yield the faults of PostgreSQL, the write-ahead log, offloads and the clock."""
+        if reason := next(filter(None, (each.last_error for each in self.connections.values())), None):
             yield RemoteProblem("PostgreSQL is unavailable", reason, "DATABASE_UNAVAILABLE")
+        if reason := self.health.write_error:
+            yield RemoteProblem("Writes are failing", reason, "WRITES_FAILING")
+        if reason := self.context.writer.clock_error:
+            yield RemoteProblem("A clock is wrong", reason, "CLOCK_SKEW")
         if self.wal.capacity.is_rejecting:
             yield RemoteProblem("The write-ahead log is full", "produce requests are rejected", "WAL_FULL")
         if (reason := self.offloader.last_error) is not None:

@@ -182,7 +182,9 @@ class MonitoredComponents:
 
     def find_service_problems(self) -> list[RemoteProblem]:
         """Return the faults of the object store and of the cluster's database, if this broker uses them."""
-        problems = [] if self.remote is None or self.not_ready_reason else self.remote.find_problems()
+        problems = (
+            [] if self.remote is None or self.lifecycle.current_phase != "running" else self.remote.find_problems()
+        )
         return problems if self.cluster is None else [*problems, *self.cluster.find_problems()]
 
     @property

@@ -37,7 +37,11 @@ def describe_storage_problems(components: MonitoredComponents) -> list[str]:
         names = ", ".join(map(str, damaged[:MAX_NAMED_PARTITIONS]))
         unnamed_count = len(damaged) - MAX_NAMED_PARTITIONS
         problems.append(f"Damaged partitions: {names}{f' and {unnamed_count} more' if unnamed_count > 0 else ''}.")
+    if components.cluster is not None and (offline := components.cluster.host.find_offline()):
+        problems.append(f"Offline partitions: {len(offline)}. {min(offline)}: {offline[min(offline)].message}.")
     if not problems and (offline_count := components.partitions.offline_count):
         problems.append(f"Offline partitions: {offline_count}.")
-    problems += (f"{problem.summary}: {problem.detail}." for problem in components.find_service_problems())
+    problems += (
+        f"{problem.summary}: {problem.detail.removesuffix('.')}." for problem in components.find_service_problems()
+    )
     return problems

@@ -21,11 +21,13 @@ from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed
 from odradek.broker.cluster.host import ClusterHosting
+from odradek.broker.cluster.membership.health import ClusterHealth
 from odradek.broker.cluster.membership.leadership import LeadershipManager, active_brokers, find_failed_brokers
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, WriteWatchdog, wait_until_probe_passes
@@ -125,8 +127,13 @@ class ClusterMode:
             tasks=TaskOwner("cluster", self._on_task_failure),
             image=lambda: self.controller.image,
         )
+        runtime.clock = self.clock = ClusterClock(runtime.clock, context.database, context.config.clock_max_skew_ms)
         self.membership = MembershipManager(
-            context.database, context.config.session_timeout_ms, context.tasks, lambda: self.controller.image.end_offset
+            context.database,
+            context.config.session_timeout_ms,
+            context.tasks,
+            lambda: self.controller.image.end_offset,
+            self.clock,
         )
         self.wal = WriteAheadLog(context, lambda: self.offloader.request())
         self.offloader: Offloader = Offloader(
@@ -140,6 +147,14 @@ class ClusterMode:
             while_disk_blocked=while_disk_blocked,
             fails_stalled_dirs=True,  # so that other brokers can take over
         )
+        self.health = ClusterHealth(
+            context,
+            membership=self.membership,
+            host=self.host,
+            wal=self.wal,
+            offloader=self.offloader,
+            log_dirs=storage.logs.dirs,
+        )
         self.controller: SharedController = SharedController(
             database=context.database,
             topic_policy=storage.topic_policy,
@@ -147,6 +162,7 @@ class ClusterMode:
             rng=runtime.rng,
             run_in_executor=runtime.executors.run_cpu,
             tasks=context.tasks,
+            health=self.health,
         )
         self.maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=self.controller)
         self.remote_reader = create_remote_reader(runtime, storage, self.controller, context.store, self.remote_stats)
@@ -154,10 +170,12 @@ class ClusterMode:
             context,
             self.controller,
             self.membership,
+            host=self.host,
+            health=self.health,
             is_balancing_enabled=runtime.static_resolver.get("auto.leader.rebalance.enable"),
         )
         self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
-        self.store_maintenance = StoreMaintenance(context, runtime.clock, lambda: self.membership.current)
+        self.store_maintenance = StoreMaintenance(context, self.clock, lambda: self.membership.current)
         self.remote_monitor = RemoteTierMonitor(store=context.store, catalog=None, stats=self.remote_stats)
         self.cluster_monitor = ClusterMonitor(
             context=context,
@@ -170,6 +188,8 @@ class ClusterMode:
             peer_offsets=PeerOffsets(writer.node_id, runtime.clock, lambda: self.peers),
             host=self.host,
             leadership=self.leadership,
+            health=self.health,
+            clock=self.clock,
         )
 
     def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> ClusterHosting:
@@ -197,6 +217,7 @@ class ClusterMode:
             # 1. Reject foreign data before anything is created in the database or the store.
             step("log directories", self._check_dirs),
             step("PostgreSQL", self._open_cluster),
+            step("clock synchronization", self.clock.wait_until_confirmed),
             LifecycleStep("log directories", self._lock_dirs, shared.close_logs),
             shared.ports,
             step("object store", self._check_identities),
@@ -287,7 +308,7 @@ class ClusterMode:
 
     def describe_unavailability(self) -> str:
         """See `BrokerMode`."""
-        return "" if self.context.writer.has_lease() else "no read lease: PostgreSQL is not responding"
+        return str(self.context.writer.failure or self.health.write_error or "")
 
     def _get_spare_bytes(self, path: str) -> int:
         log_dir = self.storage.logs.dir_for_path(path)
@@ -383,6 +404,7 @@ class ClusterMode:
     async def _start_hosting(self, shared: SharedSteps) -> None:
         storage, context, controller = self.storage, self.context, self.controller
         self._is_hosting = True
+        self.health.start()
         controller.subscribe(self.host.on_metadata_update)
         shared.subscribe(lambda: controller.subscribe(self.leadership.on_metadata_update))
         registration = shared.build_registration(context.writer.id.to_bytes(16, "big"))

@@ -99,6 +99,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "are sent twelve times as often.",
     ),
     broker_key(
+        "odradek.cluster.clock.max.skew.ms",
+        LONG,
+        60_000,
+        Range(2_000),
+        LOW,
+        "Maximum difference between the clocks of the broker and PostgreSQL. Beyond it, the broker does not join, "
+        "suspends retention and garbage collection, and leaves if another broker can take over.",
+    ),
+    broker_key(
         "odradek.cluster.metadata.max.staleness.ms",
         LONG,
         120_000,

@@ -488,6 +488,27 @@ groups:
           summary: "{{ $labels.instance }} cannot reach PostgreSQL"
           description: "The broker accepts no records and coordinates no groups."
           runbook: docs/how-to/alerts.md#odradekpostgresunavailable
+      - alert: OdradekWritesFailing
+        expr: odradek_cluster_writes_failing{job="odradek"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write ({{ $labels.reason }})"
+          description: "Produce requests and offset commits wait or fail."
+          runbook: docs/how-to/alerts.md#odradekwritesfailing
+      - alert: OdradekPartitionsUnavailable
+        expr: odradek_cluster_offline_partitions{job="odradek"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} sees {{ $value }} offline partitions ({{ $labels.reason }})"
+          description: "Their leaders cannot open them, so clients can neither produce nor consume."
+          runbook: docs/how-to/alerts.md#odradekpartitionsunavailable
+      - alert: OdradekClockSkew
+        expr: odradek_cluster_clock_skewed{job="odradek"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The clocks of {{ $labels.instance }} and PostgreSQL disagree"
+          description: "The broker applies no retention, and cannot join the cluster."
+          runbook: docs/how-to/alerts.md#odradekclockskew
       - alert: OdradekClusterShrank
         expr: odradek_cluster_live_brokers{job="odradek"} < max_over_time(odradek_cluster_live_brokers{job="odradek"}[1h])
         for: 10m

@@ -49,6 +49,8 @@ class DescribeTopicPartitionsResponsePartition:
     eligible_leader_replicas: list[int] | None = field(array(INT32), nullable=True, default=None)
     last_known_elr: list[int] | None = field(array(INT32), nullable=True, default=None)
     offline_replicas: list[int] = field(array(INT32))
+    unavailable_reason: str = field(STRING, tag=10_000)
+    """An extension of Odradek, which other clients skip: why the partition is offline or accepts no writes."""
 
 
 @message

@@ -36,6 +36,7 @@ class Node:
     Attributes:
         properties: The static config of the next process.
         clock_offset_ms: How far the machine's wall clock is ahead. Change it with `set_clock_offset`.
+        clock_error_ms: An additional offset, for which the workloads make no allowance.
         disks: One for each log directory. The first holds the metadata log.
         disk_fault_count: The number of faults in progress that make a disk hung, full or failing.
         disk_fault_end_s: When the last of those faults was repaired.
@@ -52,7 +53,7 @@ class Node:
         self.id = node_id
         self.name = f"broker {node_id}"
         self.host = f"10.0.0.{node_id}"
-        self.clock_offset_ms = 0
+        self.clock_offset_ms = self.clock_error_ms = 0
         paths = [f"{simulation.directory}/{node_id}/{index}" for index in range(dir_count)]
         rng = simulation.create_rng(f"disks of {self.name}")
         self.disks = [Disk(path, simulation.kernel, rng, self.now_ms) for path in paths]
@@ -79,7 +80,7 @@ class Node:
         return self.process is not None and self.process.is_alive
 
     def now_ms(self) -> int:
-        return self.simulation.now_ms() + self.clock_offset_ms
+        return self.simulation.now_ms() + self.clock_offset_ms + self.clock_error_ms
 
     def set_clock_offset(self, offset_ms: int) -> None:
         self.clock_offset_ms = offset_ms

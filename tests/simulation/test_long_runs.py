@@ -134,6 +134,7 @@ def test_resources_stay_bounded_for_weeks(simulate: Callable[..., Result], clust
                 await asyncio.sleep(1)
                 simulation.kernel.now_ns += 7 * 86_400 * NS_PER_S // BURSTS_PER_WEEK
                 await asyncio.sleep(2)
+            await asyncio.sleep(20)  # after a jump, the cleaner may have run before the offload that it needs
             weeks.append(measure(simulation))
         assert [node.broker for node in simulation.nodes] == brokers, "a restart would hide leaks"
         # One leaked item per burst is twice this much.

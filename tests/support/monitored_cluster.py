@@ -28,7 +28,9 @@ def fake_cluster_monitor(node_id: int = 1) -> Any:
         "membership": _Idle(current=_Idle(members=())),
         "wal": _Idle(capacity=_Idle()),
         "store_maintenance": _Idle(retention=_Idle(), merger=_Idle(), collector=_Idle()),
-        "host": _Idle(count_by_state=lambda: {"serving": 1}),
+        "host": _Idle(count_by_state=lambda: {"serving": 1}, find_offline=dict),
+        "health": _Idle(check_writes=lambda: {"postgres": None}, list_offline=list),
+        "clock": _Idle(),
         **{name: _Idle() for name in ("offloader", "hydrator", "compaction_uploader", "leadership")},
     }
     return ClusterMonitor(peer_offsets=peer_offsets, **components)

@@ -188,7 +188,7 @@ class ElectLeadersApi:
             if not requested:
                 return ElectLeadersResponse()
             election_type = parse_election_type(request.election_type)
-            results = await self._controller.execute(
+            results = await self._controller.execute_move(
                 lambda image: plan_elections(image, election_type, partitions, self._controller.damaged_partitions),
                 size=len(partitions),
             )
@@ -215,7 +215,7 @@ class ElectLeadersApi:
         try:
             authorize(context, CLUSTER_ALTER)
             election_type = parse_election_type(request.election_type)
-            results = await self._controller.execute(
+            results = await self._controller.execute_move(
                 lambda image: plan_elections(
                     image, election_type, list(all_partitions(image)), self._controller.damaged_partitions
                 ),

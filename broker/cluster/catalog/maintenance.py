@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from odradek.broker.cluster.catalog.garbage import GarbageCollector
 from odradek.broker.cluster.catalog.merge import SegmentMerger
 from odradek.broker.cluster.catalog.retention import TotalRetention
+from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
-from odradek.storage.env.clock import Clock
 
 
 class StoreMaintenance:
@@ -22,8 +22,9 @@ class StoreMaintenance:
         membership: Returns the live writers.
     """
 
-    def __init__(self, context: ClusterContext, clock: Clock, membership: Callable[[], Membership]) -> None:
+    def __init__(self, context: ClusterContext, clock: ClusterClock, membership: Callable[[], Membership]) -> None:
         self._context = context
+        self._clock = clock
         self.retention = TotalRetention(context, clock)
         self.merger = SegmentMerger(context)
         self.collector = GarbageCollector(context, clock, membership)
@@ -34,7 +35,11 @@ class StoreMaintenance:
         retention_interval_ms = min(interval_ms, retention_check_interval_ms)
         tasks.spawn("retention", _repeat(self.retention.run_once, retention_interval_ms, initial_delay_ms))
         tasks.spawn("merge", _repeat(self.merger.run_once, interval_ms))
-        tasks.spawn("garbage collection", _repeat(self.collector.run_once, interval_ms))
+        tasks.spawn("garbage collection", _repeat(self._collect_garbage, interval_ms))
+
+    async def _collect_garbage(self) -> None:
+        await self._clock.wait_until_confirmed()  # PostgreSQL's clock measures the deletion delay
+        await self.collector.run_once()
 
 
 async def _repeat(run: Callable[[], Awaitable[None]], interval_ms: int, initial_delay_ms: int = 0) -> None:

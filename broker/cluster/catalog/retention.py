@@ -41,7 +41,7 @@ class TotalRetention:
     async def run_once(self) -> None:
         """Check all partitions, and return when nothing more has expired."""
         remaining = list(self._context.owned.values())
-        while remaining:
+        while remaining and self._context.writer.clock_error is None:
             offsets: dict[OwnedPartition, int] = {}
             async for owned in sliced(remaining):
                 if self._context.is_leading(owned):

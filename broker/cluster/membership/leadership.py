@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -20,9 +20,12 @@ from typing import Final
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.database import Membership
+from odradek.broker.cluster.host import ClusterHosting
+from odradek.broker.cluster.membership.health import ClusterHealth
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.metadata.controller.brokers import FENCE
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
+from odradek.broker.metadata.errors import CommitTimeout, ControllerUnavailable, EligibleLeadersNotAvailable
 from odradek.broker.metadata.image import (
     NO_LEADER,
     BrokerImage,
@@ -31,9 +34,11 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.errors import RemoteStorageError
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.remote.metadata import TopicIdPartition
 
 logger: Final = logging.getLogger(__name__)
 
@@ -43,6 +48,10 @@ MAX_STAGGER_S: Final = 1.0
 MAX_MOVES_PER_STEP: Final = 250
 BALANCE_PAUSE_S: Final = 1.0
 """The time between two balancing steps, in which the moved partitions are released and opened."""
+SLOW_RELEASE_S: Final = 1.0
+"""A broker that has not released a demoted partition after this time checks whether it can."""
+MOVE_RETRY_DELAY_S: Final = 3.0
+MOVE_LOG_INTERVAL_S: Final = 60.0
 
 Planner = Callable[[MetadataImage], list[object]]
 
@@ -147,6 +156,38 @@ def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> l
     return [change for _, change in sorted(changes, key=lambda entry: entry[0])[:max_moves]]
 
 
+def plan_reclaim(image: MetadataImage, node_id: int, moves: Mapping[TopicIdPartition, PartitionImage]) -> list[object]:
+    """Return partitions to the broker that cannot release them. `moves` has the state that each was moved to."""
+    active = active_brokers(image)
+    return [
+        _change_partition(topic, key.partition, node_id, active, is_preferred=False)
+        for key, moved in moves.items()
+        if node_id in active and (topic := image.topics_by_id.get(key.topic_id))
+        if topic.partitions[key.partition].partition_epoch == moved.partition_epoch
+    ]
+
+
+def plan_resumption(
+    image: MetadataImage, node_id: int, moves: Mapping[TopicIdPartition, PartitionImage]
+) -> list[object]:
+    """Repeat the moves that `plan_reclaim` has undone, except for partitions that have changed again."""
+    active = active_brokers(image)
+    return [
+        PartitionChangeRecord(
+            partition_id=key.partition,
+            topic_id=key.topic_id,
+            leader=moved.leader,
+            replicas=list(moved.replicas),
+            directories=[ZERO_UUID] * len(moved.replicas),
+            isr=[replica for replica in moved.replicas if replica in active],
+        )
+        for key, moved in moves.items()
+        if moved.leader in active and (topic := image.topics_by_id.get(key.topic_id))
+        if topic.partitions[key.partition].leader == node_id
+        if topic.partitions[key.partition].partition_epoch == moved.partition_epoch + 1
+    ]
+
+
 def _is_settled(partition: PartitionImage, active: Collection[int]) -> bool:
     """Return whether a partition's leader and in-sync replicas match the active brokers."""
     if not active:
@@ -209,6 +250,8 @@ class LeadershipManager:
         context: The cluster.
         controller: Commits the changes.
         membership: Provides the live writers.
+        host: Lists the partitions that wait for their release.
+        health: Probes this broker.
         is_balancing_enabled: The value of auto.leader.rebalance.enable.
 
     Attributes:
@@ -222,12 +265,17 @@ class LeadershipManager:
         controller: SharedController,
         membership: MembershipManager,
         *,
+        host: ClusterHosting,
+        health: ClusterHealth,
         is_balancing_enabled: bool,
     ) -> None:
         self._context = context
         self._node_id = context.writer.node_id
         self._controller = controller
         self._membership = membership
+        self._host = host
+        self._health = health
+        self._move_log = LogRateLimiter(MOVE_LOG_INTERVAL_S)
         self._is_balancing_enabled = is_balancing_enabled
         self._active: dict[int, int] = {}  # broker id -> broker epoch
         self._needs_failover = asyncio.Event()
@@ -239,6 +287,7 @@ class LeadershipManager:
         """Start the loops, once this broker accepts connections. They end with the context's tasks."""
         self._membership.listeners.append(self._on_heartbeat)
         self._context.tasks.spawn("failover", self._run_failovers())
+        self._context.tasks.spawn("reclaim", self._run_reclaims())
         if self._is_balancing_enabled:
             self._context.tasks.spawn("balance", self._run_balancing())
 
@@ -293,16 +342,40 @@ class LeadershipManager:
 
     async def _balance_one_step(self) -> bool:
         """Return whether another step may be needed."""
-        try:
-            await self._context.store.get_owner()
-        except RemoteStorageError:
-            return True  # a moved partition would be unavailable until its old leader can offload it
-        if count := await self._execute(plan_balance):
+        if (count := await self._try_move(plan_balance)) is None:
+            return True
+        if count:
             self.balance_change_count += count
             logger.info("balanced partition leaders partitions=%d brokers=%d", count, len(self._active))
         return count >= MAX_MOVES_PER_STEP
 
-    async def _execute(self, planner: Planner) -> int:
+    async def _run_reclaims(self) -> None:
+        """Serve the partitions again whose move has failed after its probes, and move them once that is possible."""
+        while True:
+            await asyncio.sleep(SLOW_RELEASE_S)
+            if self._host.list_draining(SLOW_RELEASE_S) and (error := await self._health.probe_self()):
+                topics, draining = self._context.image().topics_by_id, self._host.list_draining(0)
+                moves = {k: topics[k.topic_id].partitions[k.partition] for k in draining[:MAX_RECORDS_PER_OPERATION]}
+                if count := await self._execute(partial(plan_reclaim, node_id=self._node_id, moves=moves)):
+                    logger.warning("took back partitions that cannot be released partitions=%d reason=%s", count, error)
+                    self._context.tasks.spawn("resume moves", self._resume(moves))
+
+    async def _resume(self, moves: Mapping[TopicIdPartition, PartitionImage]) -> None:
+        await asyncio.sleep(MOVE_RETRY_DELAY_S)
+        while await self._try_move(partial(plan_resumption, node_id=self._node_id, moves=moves)) is None:
+            pass
+
+    async def _try_move(self, planner: Planner) -> int | None:
+        """Like `_execute`, but return None after a delay if the move is not possible now."""
+        try:
+            return await self._execute(planner, is_voluntary=True)
+        except (EligibleLeadersNotAvailable, ControllerUnavailable, CommitTimeout) as error:
+            if self._move_log.allow(loop_time_s()):
+                logger.warning("partition moves postponed reason=%s", error)
+        await asyncio.sleep(MOVE_RETRY_DELAY_S)
+        return None
+
+    async def _execute(self, planner: Planner, *, is_voluntary: bool = False) -> int:
         """Commit a planner's records and return their number."""
 
         def plan(image: MetadataImage) -> ControllerResult[int]:
@@ -310,4 +383,5 @@ class LeadershipManager:
             return ControllerResult(records, len(records))
 
         size = sum(len(topic.partitions) for topic in self._context.image().topics_by_name.values())
-        return await self._controller.execute_without_timeout(plan, size=size)
+        execute = self._controller.execute_move if is_voluntary else self._controller.execute_without_timeout
+        return await execute(plan, size=size)

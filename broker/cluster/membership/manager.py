@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
+from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.database import ClusterDatabase, Member, Membership
 from odradek.broker.cluster.errors import ClusterError, DatabaseRegressed, DatabaseUnavailable, WriterFenced
 from odradek.broker.runtime.tasks import TaskOwner
@@ -71,6 +72,7 @@ class MembershipManager:
         session_timeout_ms: The value of odradek.cluster.session.timeout.ms.
         tasks: Owns the heartbeat task, which ends when the writer fails.
         known_metadata_end: Returns the end offset of the metadata that this broker has read.
+        clock: Is compared with the database's at each heartbeat.
 
     Attributes:
         current: The result of the latest heartbeat.
@@ -85,7 +87,9 @@ class MembershipManager:
         session_timeout_ms: int,
         tasks: TaskOwner,
         known_metadata_end: Callable[[], int],
+        clock: ClusterClock,
     ) -> None:
+        self._clock = clock
         self._database = database
         self._writer = database.writer
         self._session_timeout_ms = session_timeout_ms
@@ -165,6 +169,7 @@ class MembershipManager:
         had_expired = bool(writer.lease_end_s) and not writer.has_lease()
         writer.lease_end_s = sent_s + self._session_timeout_ms / 1000 * LEASE_FRACTION
         self.current = membership
+        self._clock.compare(membership.database_time_ms, sent_s)
         expired = self._find_expired(membership.members)
         if expired and (self._fence_task is None or self._fence_task.done()):
             self._fence_task = self._tasks.spawn("fence", self._fence(expired))

@@ -3,7 +3,9 @@
 Leaving does not help if the cause is common to all brokers. A broker that cannot use PostgreSQL or the object store
 therefore only reports that in its heartbeats. The others, even idle ones, then probe both services and report their
 successes. The broker leaves once one of them has passed REQUIRED_PEER_PROBES in a row while it kept failing, and
-rejoins only after passing a probe itself. A healthy cluster sends no probes.
+rejoins only after passing a probe itself. A healthy cluster sends probes only before it moves partitions.
+
+A clock that disagrees with PostgreSQL's fails every probe. If the database's clock is wrong, no broker leaves.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ async def probe(context: ClusterContext) -> str | None:
             await context.store.put(f"probes/{context.writer.node_id}", bytes(PROBE_OBJECT_BYTES))
     except (ClusterError, RemoteStorageError, TimeoutError) as error:
         return str(error) or f"{service} is not responding"
-    return None
+    return context.writer.clock_error
 
 
 async def wait_until_probe_passes(context: ClusterContext, cluster_id: str, interval_s: float) -> None:
@@ -140,7 +142,7 @@ class WriteWatchdog:
 
     def _needs_probe(self) -> bool:
         errors = [connection.last_error for connection in self._context.database.connections]
-        errors += self._remote_stats.store_error, self._offloader.last_error
+        errors += self._remote_stats.store_error, self._offloader.last_error, self._context.writer.clock_error
         members = self._membership.current.members
         return any(errors) or self._context.writer.is_failing or any(member.is_failing for member in members)
 

@@ -153,6 +153,7 @@ class WriteAheadLog:
         self._tasks = context.tasks.create_child()
         self._is_offload_requested = False
         self._is_closed = False
+        self._commit_started_s: float | None = None
         self.committed_sequence = 0
         self._on_offload_due = on_offload_due
         self.capacity = WalCapacity(context.config.offload_bytes)
@@ -161,6 +162,11 @@ class WriteAheadLog:
         self.inline_bytes = 0
         self.object_bytes = 0
         self.failed_upload_count = 0
+
+    @property
+    def pending_commit_s(self) -> float:
+        """The age of the commit in flight, including its retries, or 0 if there is none."""
+        return 0.0 if self._commit_started_s is None else self._loop.time() - self._commit_started_s
 
     def start(self) -> None:
         """Start committing. The writer must be registered."""
@@ -414,11 +420,12 @@ class WriteAheadLog:
             )
         if directory:
             objects = [wal_object.uploaded for wal_object in sources if wal_object.uploaded is not None]
-            started_s = self._loop.time()
+            self._commit_started_s = self._loop.time()
             await self._context.database.commit_wal(
                 self.committed_sequence + 1, encode_directory(directory), b"".join(payload), objects
             )
-            self.commit_seconds.observe(self._loop.time() - started_s)
+            self.commit_seconds.observe(self.pending_commit_s)
+            self._commit_started_s = None
             self.committed_sequence += 1
             self.inline_bytes += inline_bytes
             self.object_bytes += size_bytes - inline_bytes

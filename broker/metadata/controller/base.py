@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from types import NoneType
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from odradek.broker.metadata.controller.configs import AlterConfigResult, ResourceChange, plan_alter_configs
 from odradek.broker.metadata.controller.directories import DirectoryAssignments
@@ -65,6 +65,13 @@ MAX_INLINE_OPERATION_SIZE = 200
 AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
+
+
+class PartitionProblem(NamedTuple):
+    """Why a partition that has a leader is offline, or else accepts no writes."""
+
+    message: str
+    is_offline: bool
 
 
 class Controller(ABC):
@@ -126,6 +133,18 @@ class Controller(ABC):
     @abstractmethod
     async def refresh(self) -> None:
         """Wait briefly for the changes that other brokers have committed. Never raises."""
+
+    def find_partition_problem(self, tp: TopicPartition, leader_id: int) -> PartitionProblem | None:
+        """Return the problem that a partition's leader has reported and that the metadata does not show, if any."""
+        return None
+
+    async def execute_move(self, planner: Callable[[MetadataImage], ControllerResult[R]], *, size: int) -> R:
+        """Like `execute`, for an operation that may replace working leaders.
+
+        Raises:
+            EligibleLeadersNotAvailable: A moved partition would be unavailable, so nothing was changed.
+        """
+        return await self.execute(planner, size=size)
 
     @abstractmethod
     def run_maintenance(self) -> None:
@@ -257,7 +276,7 @@ class Controller(ABC):
         Returns:
             An error or None per target, in request order.
         """
-        return await self.execute(
+        return await self.execute_move(
             lambda image: plan_reassignments(
                 image,
                 targets,

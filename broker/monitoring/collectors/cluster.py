@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
+from odradek.broker.cluster.host import OFFLINE_KINDS
 from odradek.broker.monitoring.cluster import ClusterMonitor
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.table import PARTITION_LABELS, MetricSet, Rows, label_items
@@ -46,6 +48,36 @@ membership.gauge(
     "odradek_cluster_postgres_available",
     "1 if the latest heartbeat reached PostgreSQL, otherwise 0",
     lambda cluster: int(cluster.is_database_available),
+)
+membership.gauge(
+    "odradek_cluster_clock_skew_seconds",
+    "How far the broker's clock is ahead of PostgreSQL's, or behind it if negative",
+    lambda cluster: cluster.clock.skew_ms / 1000,
+)
+membership.gauge(
+    "odradek_cluster_clock_skewed",
+    "1 if the clock skew exceeds odradek.cluster.clock.max.skew.ms, otherwise 0",
+    lambda cluster: int(bool(cluster.context.writer.clock_error)),
+)
+
+write_errors = METRICS.table(("reason",), lambda cluster: label_items(cluster.health.check_writes().items()))
+write_errors.gauge(
+    "odradek_cluster_writes_failing",
+    "1 if the broker cannot write for this reason (postgres, wal_full or disk), otherwise 0",
+    lambda error: int(error is not None),
+)
+
+
+def _count_offline_partitions(cluster: ClusterMonitor) -> Rows[int]:
+    counts = Counter(reason.kind for _, reason in cluster.health.list_offline())
+    return label_items((kind, counts[kind]) for kind in OFFLINE_KINDS)
+
+
+offline = METRICS.table(("reason",), _count_offline_partitions)
+offline.gauge(
+    "odradek_cluster_offline_partitions",
+    "Partitions of the whole cluster that their leader does not serve, by reason (open_failed, not_released or "
+    "loading). Every broker exports the same counts",
 )
 
 connections = METRICS.table(("connection",), lambda cluster: label_items(cluster.connections.items()))

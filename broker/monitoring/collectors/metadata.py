@@ -71,7 +71,8 @@ class _PartitionCounts(NamedTuple):
 def _count_partitions(broker: MonitoredComponents) -> Rows[_PartitionCounts]:
     if (image := _get_controller_image(broker)) is None:
         return
-    total = offline = not_led_by_preferred_replica = 0
+    total = not_led_by_preferred_replica = 0
+    offline = 0 if broker.cluster is None else sum(1 for _ in broker.cluster.health.list_offline())
     for position, topic in enumerate(image.topics_by_name.values()):
         if not position % TOPICS_PER_YIELD:
             yield None
@@ -88,7 +89,7 @@ partition_counts.gauge(
 )
 partition_counts.gauge(
     "kafka_controller_kafkacontroller_offlinepartitionscount",
-    "Partitions without a leader",
+    "Partitions without a leader, or whose leader in a cluster cannot open them",
     lambda counts: counts.offline,
 )
 partition_counts.gauge(

@@ -138,6 +138,7 @@ class PartitionDescription(NamedTuple):
     isr: list[int]
     elr: list[int] | None
     last_known_elr: list[int] | None
+    unavailable_reason: str = ""
 
 
 class TopicDescription(NamedTuple):
@@ -239,6 +240,7 @@ def _fetch_partitions(
                 partition.isr_nodes,
                 getattr(partition, "eligible_leader_replicas", None),
                 getattr(partition, "last_known_elr", None),
+                getattr(partition, "unavailable_reason", ""),
             )
             for partition in topic.partitions
         ]
@@ -289,6 +291,7 @@ def _matches_filter(
     return (
         (options.under_replicated_partitions and isr_size < _replication_factor(topic, partition, reassignments))
         or (options.unavailable_partitions and not (has_leader and partition.leader in live_brokers))
+        or (options.unavailable_partitions and bool(partition.unavailable_reason))
         or (options.under_min_isr_partitions and (not has_leader or isr_size < topic.min_isr))
         or (options.at_min_isr_partitions and isr_size == topic.min_isr)
     )
@@ -347,13 +350,15 @@ def _as_text(
             if reassignment
             else ""
         )
+        state = "Offline" if partition.leader < 0 else "WritesFailing"
+        reason_text = f"\t{state}: {partition.unavailable_reason}" if partition.unavailable_reason else ""
         yield (
             f"\tTopic: {topic.name}\tPartition: {partition.partition_id}\tLeader: "
             f"{partition.leader if partition.leader >= 0 else 'none'}"
             f"\tReplicas: {_format_optional_broker_ids(partition.replicas)}\tIsr: "
             f"{_format_optional_broker_ids(partition.isr)}{reassignment_text}"
             f"\tElr: {_format_optional_broker_ids(partition.elr)}\tLastKnownElr: "
-            f"{_format_optional_broker_ids(partition.last_known_elr)}"
+            f"{_format_optional_broker_ids(partition.last_known_elr)}{reason_text}"
         )
 
 
@@ -383,6 +388,8 @@ def _as_json(
                 "addingReplicas": reassignment.adding_replicas,
                 "removingReplicas": reassignment.removing_replicas,
             }
+        if partition.unavailable_reason:
+            entry["unavailableReason"] = partition.unavailable_reason
         entries.append(entry)
     return {
         "topic": topic.name,

@@ -38,13 +38,21 @@ def cluster(module_cluster_factory: ClusterFactory) -> Cluster:
     return module_cluster_factory({**PROPERTIES, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
 
 
+def start_move(cluster: Cluster, topic: str, *replicas: int, partition: int = 0) -> None:
+    """Retry while the move is rejected, as it is until a failed offload has been repeated."""
+    rows = [{"name": topic, "partitions": [{"partition_index": partition, "replicas": list(replicas)}]}]
+    with cluster.connect() as client:
+        [result] = eventually(
+            lambda: client.request("alter_partition_reassignments", 0, timeout_ms=30_000, topics=rows).responses,
+            timeout_s=TIMEOUT_S,
+        )
+    assert result.partitions[0].error_code == 0, result
+
+
 def reassign(cluster: Cluster, topic: str, *replicas: int, partition: int = 0) -> None:
     """Make the first replica the leader in the metadata of all brokers."""
     for target in (replicas[:1], replicas) if len(replicas) > 1 else (replicas,):
-        rows = [{"name": topic, "partitions": [{"partition_index": partition, "replicas": list(target)}]}]
-        with cluster.connect() as client:
-            response = client.request("alter_partition_reassignments", 0, timeout_ms=30_000, topics=rows)
-        assert response.responses[0].partitions[0].error_code == 0, response
+        start_move(cluster, topic, *target, partition=partition)
     for node_id in cluster.running:
         eventually(lambda: cluster.leaders(topic, via=node_id)[partition] == replicas[0])  # noqa: B023
 
@@ -68,6 +76,20 @@ def store_outage(cluster: Cluster) -> Iterator[None]:
     finally:
         cluster.store_directory.unlink()
         hidden.rename(cluster.store_directory)
+
+
+@contextmanager
+def pack_outage(cluster: Cluster) -> Iterator[None]:
+    """Fail offloads and downloads, but not the probes that precede a move."""
+    packs = cluster.store_directory / "packs"
+    packs.mkdir(exist_ok=True)
+    hidden = packs.rename(cluster.directory / "hidden-packs")
+    packs.symlink_to(packs)
+    try:
+        yield
+    finally:
+        packs.unlink()
+        hidden.rename(packs)
 
 
 def numbered(sequence: int, producer_id: int = 7, **options: object) -> bytes:
@@ -207,9 +229,10 @@ def test_partition_that_returns_before_its_release_is_served_again(cluster: Clus
     history = History("flipped")
     with create_on(cluster, "flipped", 1) as client:
         history.extend(client, 3)
-    with store_outage(cluster):
-        reassign(cluster, "flipped", 2)
-        with move(cluster, "flipped", 1) as client:
+    with pack_outage(cluster):
+        start_move(cluster, "flipped", 2)
+        eventually(lambda: "took back partitions" in cluster[1].log_text(), timeout_s=TIMEOUT_S)
+        with cluster.connect_to_leader("flipped", via=1) as client:
             history.check_state(client)
             history.extend(client, 3)
     with move(cluster, "flipped", 2) as client:
@@ -226,7 +249,7 @@ def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster:
         "SELECT node_id FROM odradek.partitions JOIN odradek.writers ON owner = writer_id "
         f"WHERE topic_id = decode('{bytes(topic_id).hex()}', 'hex')"
     )
-    with store_outage(cluster):  # a new leader must download the pending record first
+    with pack_outage(cluster):  # a new leader must download the pending record first
         for node_id in (1, 2, 1):
             reassign(cluster, "pending", node_id)
             eventually(lambda: cluster.query(owner) == [[str(node_id)]], timeout_s=TIMEOUT_S)  # noqa: B023
@@ -238,9 +261,9 @@ def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster:
 @pytest.mark.parametrize("successor", [1, 2])
 def test_topic_is_recreated_while_its_partition_is_moving(cluster: Cluster, successor: int) -> None:
     topic = f"recreated-{successor}"
-    with create_on(cluster, topic, 1) as client, store_outage(cluster):
+    with create_on(cluster, topic, 1) as client, pack_outage(cluster):
         client.append(topic, batches.from_values("old"))
-        reassign(cluster, topic, 2)
+        start_move(cluster, topic, 2)
         client.delete_topic(topic)
         with create_on(cluster, topic, successor) as leader:
             assert leader.append(topic, batches.from_values("new")) == 0

@@ -5,7 +5,8 @@ last repair.
 
 - While any broker is healthy, every partition and coordinator serves, and transactions complete.
 - Every healthy broker is ready and reports no problem.
-- A broker that cannot write to its partitions reports a problem within MAX_UNREPORTED_S.
+- A broker that cannot write to its partitions reports a problem within MAX_UNREPORTED_S. In a cluster, it must
+  be not ready or report offline partitions: a degraded service alone does not show that writes fail.
 
 The beginning and the end of a fault suspend the first two rules for the services that it `interrupts`, until a
 *deadline*: RECOVERY_SESSIONS session timeouts later, plus SLACK_S and its `extra_recovery_s`.
@@ -280,6 +281,11 @@ class Liveness(Check):
             if report := await read_health(node):
                 raise Retriable(f"{node.name} reports {report!r}")
 
+    def _explains_failed_writes(self, report: str) -> bool:
+        if self.simulation.is_cluster:
+            return report.startswith("not ready") or "Offline partitions" in report
+        return bool(report)
+
     async def _check_reports(self, node: Node) -> None:
         """Write to the partitions that a broker claims to lead, for as long as it reports no problem."""
         prober, failing_since_s = Prober(self.simulation, f"prober {node.id}"), math.inf
@@ -287,7 +293,7 @@ class Liveness(Check):
             await (self.think(PROBE_INTERVAL_S / 2) if failing_since_s == math.inf else asyncio.sleep(1))
             attempted_s = self.simulation.now_s
             try:
-                if not await read_health(node):
+                if not self._explains_failed_writes(await read_health(node)):
                     await prober.write(node.id, leader_id=node.id)
                 elif failing_since_s < math.inf:
                     self.count("liveness: a failing broker reported a problem")

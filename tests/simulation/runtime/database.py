@@ -37,6 +37,8 @@ _SHADOW_FUNCTIONS = f"""
         AS $$ BEGIN RAISE INFO '{_NOTIFICATION_MARKER.decode()}%', channel; END $$;
     CREATE VIEW simulator.pg_stat_activity AS
         SELECT datname, application_name, 'Client' AS wait_event_type FROM pg_catalog.pg_stat_activity;
+    CREATE FUNCTION simulator.reject_row() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN RAISE disk_full USING MESSAGE = 'could not extend file: No space left on device'; END $$;
     ALTER DATABASE {_DATABASE} SET search_path = simulator, pg_catalog;
 """
 _SSL_REQUEST, _PROTOCOL_3 = 80_877_103, 196_608
@@ -97,6 +99,7 @@ class Database:
     Attributes:
         primary_host: The only host that accepts changes.
         read_only_counts: By client host. While positive, its sessions have default_transaction_read_only.
+        clock_error_ms: How far the server's clock is ahead.
     """
 
     def __init__(self, network: Network, port: int, hosts: list[str], now_ms: Callable[[], int]) -> None:
@@ -110,6 +113,8 @@ class Database:
         self._frozen_hosts: set[str] = set()
         self._now_ms = now_ms
         self._clock_s = 0
+        self.clock_error_ms = 0
+        self.is_full = False
         server = _Session(port, "postgres")
         server.query(f"DROP DATABASE IF EXISTS {_DATABASE} WITH (FORCE)")
         server.query(f"CREATE DATABASE {_DATABASE} STRATEGY FILE_COPY")
@@ -161,8 +166,16 @@ class Database:
         """Run SQL for a check, and return the rows as text."""
         return self._session.query(statement)
 
+    def set_full(self, is_full: bool) -> None:
+        """Reject or accept new WAL rows. As in a full tablespace, updates that fit into their page still succeed."""
+        self.is_full = is_full
+        self.query(
+            "CREATE OR REPLACE TRIGGER full_disk BEFORE INSERT ON odradek.wal "
+            f"FOR EACH ROW WHEN ({is_full}) EXECUTE FUNCTION simulator.reject_row()"
+        )
+
     def update_clock(self) -> None:
-        if (now_s := self._now_ms() // 1000) != self._clock_s:
+        if (now_s := (self._now_ms() + self.clock_error_ms) // 1000) != self._clock_s:
             self._clock_s = now_s
             self.query(f"SELECT setval('simulator.clock', {now_s})")
 

@@ -28,7 +28,12 @@ CONFIGS = ("delete.retention.ms", "max.message.bytes", "segment.ms")
 MAX_PARTITIONS = 3
 MAX_CONCURRENT_OPERATIONS = 5
 CONVERGENCE_TIMEOUT_S = 60
-ADMIN_ERRORS = {*LEADER_ERRORS, ErrorCode.NOT_CONTROLLER, ErrorCode.INCONSISTENT_TOPIC_ID}
+ADMIN_ERRORS = {
+    *LEADER_ERRORS,
+    ErrorCode.NOT_CONTROLLER,
+    ErrorCode.INCONSISTENT_TOPIC_ID,
+    ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE,
+}
 NEVER_ABANDONED_APIS = ("delete_topics", "create_acls", "delete_acls")
 ANY, LITERAL, READ, ALLOW = 1, 3, 3, 3
 

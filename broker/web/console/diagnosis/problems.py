@@ -346,8 +346,26 @@ class Problem(Enum):
     DATABASE_UNAVAILABLE = ProblemType(
         _ERROR,
         "PostgresUnavailable",
-        "The broker's heartbeats fail, so it accepts no records and coordinates no groups.",
+        "Calls to PostgreSQL fail. The broker needs them to accept records and to coordinate groups.",
         "Check the primary, its disk, its connection limit and the network. The broker recovers by itself.",
+    )
+    WRITES_FAILING = ProblemType(
+        _ERROR,
+        "WritesFailing",
+        "PostgreSQL does not commit, the write-ahead log is full, or a log directory is full or stalled.",
+        "Fix the cause in the message. The broker recovers by itself.",
+    )
+    PARTITIONS_UNAVAILABLE = ProblemType(
+        _ERROR,
+        "PartitionsUnavailable",
+        "The leader cannot open them, so they are offline: clients can neither produce nor consume.",
+        "Run odradek topics --describe --unavailable-partitions for each reason. The leader keeps retrying.",
+    )
+    CLOCK_SKEW = ProblemType(
+        _ERROR,
+        "ClockSkew",
+        "The clocks of the broker and PostgreSQL disagree, so retention and garbage collection are suspended.",
+        "Synchronize the broker's clock or, if all brokers report this, the database's.",
     )
     WAL_FULL = ProblemType(
         _ERROR,

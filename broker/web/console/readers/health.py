@@ -113,7 +113,7 @@ def _check_certificates(components: MonitoredComponents) -> Iterator[Finding]:
 
 
 def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
-    remote = None if components.not_ready_reason else components.remote
+    remote = components.remote if components.lifecycle.current_phase == "running" else None
     for fault in components.find_service_problems():
         if fault.kind is not None:
             yield Finding(Problem[fault.kind], fault.summary, Visibility.CLUSTER, detail=fault.detail)
@@ -128,6 +128,10 @@ def _check_remote_tier(components: MonitoredComponents) -> Iterator[Finding]:
 def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
     damaged = find_damaged_partitions(components)
     offline = {tp: damaged.pop(tp, "") for tp in components.partitions.list_offline()}
+    if components.cluster is not None:
+        reasons = {tp: reason.message for tp, reason in components.cluster.host.find_offline().items()}
+        yield from _by_topic(Problem.PARTITIONS_UNAVAILABLE, "{} cannot be served", reasons)
+        offline = {tp: damage for tp, damage in offline.items() if tp not in reasons}
     for is_damaged, template in ((False, "{} cannot be served"), (True, "The log of {} is damaged and offline")):
         details = {tp: damage for tp, damage in offline.items() if bool(damage) == is_damaged}
         yield from _by_topic(Problem.PARTITIONS_OFFLINE, template, details)

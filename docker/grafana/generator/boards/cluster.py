@@ -61,6 +61,13 @@ _WAL = (
 )
 
 _PARTITIONS = (
+    time_series(
+        "Offline",
+        "Partitions that their leader cannot open.",
+        (f"max by (reason) ({series(f'{PREFIX}_offline_partitions')})", "{{reason}}"),
+    ),
+    _by_broker("Writes failing", "Above 0 while a broker cannot write.", f"{PREFIX}_writes_failing"),
+    _by_broker("Clock skew", "How far each clock is ahead of PostgreSQL's.", f"{PREFIX}_clock_skew_seconds", "s"),
     _by_broker("Leaders", "The partitions that each broker serves.", "kafka_server_replicamanager_leadercount"),
     time_series(
         "Not served",

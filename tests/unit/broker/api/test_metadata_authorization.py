@@ -11,7 +11,7 @@ import pytest
 
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.metadata.controller.acls import plan_create_acls
-from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.base import Controller, PartitionProblem
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.runtime import slicing
@@ -88,6 +88,17 @@ async def test_filtering_yields_to_the_event_loop(metadata: SecuredMetadata, mon
     await asyncio.sleep(0)
     assert not listing.done()
     assert await listing == {}
+
+
+@pytest.mark.parametrize("principal", [ALICE, "User:admin"])
+async def test_offline_reason_requires_describe_on_the_cluster(
+    metadata: SecuredMetadata, monkeypatch: pytest.MonkeyPatch, principal: str
+) -> None:
+    monkeypatch.setattr(metadata.controller, "find_partition_problem", lambda *_: PartitionProblem("s3://b", True))
+    request = DescribeTopicPartitionsRequest()
+    page = await metadata.api.describe_topic_partitions(request, metadata.context(request, 0, principal))
+    [row] = next(iter(page.topics)).partitions
+    assert row.leader_id == -1 and ("s3://b" in row.unavailable_reason) == (principal != ALICE)
 
 
 async def test_cursor_never_names_a_hidden_topic(metadata: SecuredMetadata) -> None:

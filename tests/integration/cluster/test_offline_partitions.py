@@ -1,0 +1,42 @@
+"""Every broker shows a partition that its leader cannot open as offline, with the reason."""
+
+from __future__ import annotations
+
+from tests.support import batches, cli
+from tests.support.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.http_client import http_get
+from tests.support.raw_client import eventually, produce_values
+
+
+def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> None:
+    properties = {
+        "odradek.cluster.wal.inline.bytes.per.second": "0",
+        "odradek.cluster.checkpoint.interval.ms": "3600000",
+        "auto.leader.rebalance.enable": "false",
+    }
+    cluster = cluster_factory(properties)
+    cluster.create_topic("a")
+    with cluster.connect_to_leader("a") as client:
+        client.request("produce", 11, **produce_values("a", {0: batches.from_values("x")}))
+    [key] = [key for key in cluster.object_keys() if key.startswith("wal/")]
+    path = cluster.store_directory / key
+    content = path.read_bytes()
+    path.unlink()
+    cluster.kill(cluster.leader_of("a"))
+    brokers, reason = list(cluster.running.values()), key.split("/")[1]  # the error names the writer
+
+    def wait_for_offline_count(count: int) -> None:
+        line = f'\nodradek_cluster_offline_partitions{{reason="open_failed"}} {count}'
+        eventually(lambda: all(line in http_get(b.http_port, "/metrics").text for b in brokers), timeout_s=TIMEOUT_S)
+
+    wait_for_offline_count(1)
+    assert "_offlinepartitionscount 1" in http_get(brokers[0].http_port, "/metrics").text
+    for broker in brokers:
+        output = cli.run("topics", "--describe", "--unavailable-partitions", bootstrap=broker.bootstrap)
+        assert "Leader: none" in output and "\tOffline: " in output and reason in output
+        eventually(lambda: reason in http_get(broker.http_port, "/").text, timeout_s=TIMEOUT_S)  # noqa: B023
+    path.write_bytes(content)
+    wait_for_offline_count(0)
+    for broker in brokers:
+        assert broker.stop() == 0
+        broker.log_path.unlink()  # the leader has logged errors
