@@ -72,6 +72,15 @@ class RequestForwarder:
             )
         }
 
+    async def negotiate_version(self, node_id: int | None, api_key: ApiKey, max_version: int) -> int:
+        """Return the API version in which to encode a request for `send`, or raise ForwardingError."""
+        try:
+            return (
+                max_version if node_id is None else await self._peers.negotiate_version(node_id, api_key, max_version)
+            )
+        except PeerUnavailable as error:
+            raise ForwardingError(f"broker {node_id} is not available") from error
+
     async def send(self, frame: bytes, *, principal: str, host: str, node_id: int | None = None) -> bytes:
         """Execute a request that expects a response.
 

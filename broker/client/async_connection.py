@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.connection_state import ConnectionState, Exchange
 from odradek.broker.client.errors import ConnectionClosedError
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 
 _RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class AsyncConnection:
-    """A connection with one request in flight. It does not negotiate API versions.
+    """A connection with one request in flight.
 
     The caller sets the deadlines, and must close the connection after any exception, including cancellation. The
     methods raise OSError for socket and TLS errors, and ClientError for all other failures.
@@ -34,7 +36,7 @@ class AsyncConnection:
     async def open(
         cls, host: str, port: int, config: ClientConfig, run_in_executor: _RunInExecutor, *, address: str = ""
     ) -> AsyncConnection:
-        """Connect and log in.
+        """Connect, negotiate API versions and log in.
 
         Args:
             host: Broker host name or IP address.
@@ -46,12 +48,13 @@ class AsyncConnection:
         name = None if config.ssl_context is None else host
         streams = await asyncio.open_connection(address or host, port, ssl=config.ssl_context, server_hostname=name)
         connection = cls(*streams, config)
-        if config.sasl is not None:
-            try:
+        try:
+            await connection._negotiate_versions()
+            if config.sasl is not None:
                 await connection._authenticate(connection._state.authenticate(config.sasl), run_in_executor)
-            except BaseException:
-                connection.close()
-                raise
+        except BaseException:
+            connection.close()
+            raise
         return connection
 
     @property
@@ -63,6 +66,10 @@ class AsyncConnection:
         """Close the socket immediately."""
         self._writer.transport.abort()
 
+    def latest_usable_version(self, api_key: ApiKey, max_version: int) -> int:
+        """Return the latest version up to `max_version` that both sides support, or raise UnsupportedApiError."""
+        return self._state.latest_usable_version(api_key, max_version)
+
     async def request(self, message: Any, version: int) -> Any:
         """Send a request in the given API version and return its response."""
         frame, in_flight = self._state.encode_frame(message, version)
@@ -72,6 +79,12 @@ class AsyncConnection:
             return self._state.decode_frame(await self._reader.readexactly(size), in_flight)
         except asyncio.IncompleteReadError as error:
             raise ConnectionClosedError("connection closed") from error
+
+    async def _negotiate_versions(self) -> None:
+        exchange, response = self._state.negotiate_versions(), None
+        with suppress(StopIteration):
+            while True:
+                response = await self.request(*exchange.send(response))
 
     async def _authenticate(self, exchange: Exchange[float], run_in_executor: _RunInExecutor) -> None:
         started_s, response = self._now_s(), None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from odradek.protocol.api_keys import ApiKey
+
 
 class PeerUnavailable(Exception):
     """A request to another broker got no response. It may still take effect."""
@@ -12,8 +14,11 @@ class PeerUnavailable(Exception):
 class Peers(Protocol):
     """Reaches the other brokers. Implemented by `NoPeers` and by cluster mode's `PeerClient`."""
 
-    async def request(self, node_id: int, message: Any, version: int, *, timeout_s: float = ...) -> Any:
-        """Send a request to a broker and return its response, or raise PeerUnavailable."""
+    async def request(self, node_id: int, message: Any, max_version: int, *, timeout_s: float = ...) -> Any:
+        """Send a request in the latest common version and return its response, or raise PeerUnavailable."""
+
+    async def negotiate_version(self, node_id: int, api_key: ApiKey, max_version: int) -> int:
+        """Return the version that `request` would use, or raise PeerUnavailable."""
 
     def report_denied(self, node_id: int) -> None:
         """Log that a broker responded with CLUSTER_AUTHORIZATION_FAILED."""
@@ -22,9 +27,13 @@ class Peers(Protocol):
 class NoPeers:
     """The peers of a single node."""
 
-    async def request(self, node_id: int, message: Any, version: int, *, timeout_s: float = 0) -> Any:
+    async def request(self, node_id: int, message: Any, max_version: int, *, timeout_s: float = 0) -> Any:
         """Raise PeerUnavailable."""
         raise PeerUnavailable(f"broker {node_id}: this broker is not a member of a cluster")
+
+    async def negotiate_version(self, node_id: int, api_key: ApiKey, max_version: int) -> int:
+        """Return `max_version`."""
+        return max_version
 
     def report_denied(self, node_id: int) -> None:
         """Do nothing, because no request gets a response."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_CONNECTIONS = 4
@@ -96,7 +98,7 @@ class PeerClient:
         run_in_executor: Runs PBKDF2.
 
     Attributes:
-        request_count: Calls of `request`.
+        request_count: Calls of `request` and `negotiate_version`.
         failure_count: Calls that raised PeerUnavailable, and responses that denied authorization.
     """
 
@@ -122,22 +124,44 @@ class PeerClient:
         self.request_count = 0
         self.failure_count = 0
 
-    async def request(self, node_id: int, message: Any, version: int, *, timeout_s: float = REQUEST_TIMEOUT_S) -> Any:
+    async def request(
+        self, node_id: int, message: Any, max_version: int, *, timeout_s: float = REQUEST_TIMEOUT_S
+    ) -> Any:
         """Send a request to a broker and return its response.
 
         Args:
             node_id: The broker.
             message: A request from `odradek.protocol.messages`, other than ApiVersions.
-            version: The API version, which is not negotiated.
+            max_version: The latest version that both brokers support is used, up to this one.
             timeout_s: The deadline, which includes waiting for a connection and logging in.
 
         Raises:
-            PeerUnavailable: The broker is fenced, unreachable or too busy, or it rejected this broker's credentials.
+            PeerUnavailable: The broker is fenced, unreachable or too busy, has rejected this broker's credentials, or
+                supports no such version.
         """
+        is_envelope = message.API_KEY == ApiKey.ENVELOPE  # it has one version, and is not advertised
+
+        async def send(connection: AsyncConnection) -> Any:
+            version = max_version if is_envelope else connection.latest_usable_version(message.API_KEY, max_version)
+            return await connection.request(message, version)
+
+        return await self._run(node_id, send, is_envelope=is_envelope, timeout_s=timeout_s)
+
+    async def negotiate_version(self, node_id: int, api_key: ApiKey, max_version: int) -> int:
+        """Return the version for a request that will be enclosed in an Envelope. Raises like `request`."""
+
+        async def find(connection: AsyncConnection) -> int:
+            return connection.latest_usable_version(api_key, max_version)
+
+        return await self._run(node_id, find, is_envelope=True, timeout_s=REQUEST_TIMEOUT_S)
+
+    async def _run(
+        self, node_id: int, action: Callable[[AsyncConnection], Awaitable[T]], *, is_envelope: bool, timeout_s: float
+    ) -> T:
         self.request_count += 1
         try:
             async with timeout(timeout_s):
-                return await self._request(self._get_peer(node_id), message, version)
+                return await self._use_connection(self._get_peer(node_id), action, is_envelope)
         except PeerUnavailable:
             self.failure_count += 1
             raise
@@ -182,15 +206,17 @@ class PeerClient:
             self._peers[node_id] = _Peer(broker.epoch, endpoint)
         return self._peers[node_id]
 
-    async def _request(self, peer: _Peer, message: Any, version: int) -> Any:
+    async def _use_connection(
+        self, peer: _Peer, action: Callable[[AsyncConnection], Awaitable[T]], is_envelope: bool
+    ) -> T:
         if peer.pending_count >= MAX_PENDING_REQUESTS:
             raise PeerUnavailable("too many pending requests")
         peer.pending_count += 1
         try:
-            async with peer.envelope_slots if message.API_KEY == ApiKey.ENVELOPE else peer.slots:
+            async with peer.envelope_slots if is_envelope else peer.slots:
                 connection = peer.take_idle() or await self._connect(peer)
                 try:
-                    response = await connection.request(message, version)
+                    response = await action(connection)
                 except BaseException:
                     connection.close()
                     peer.close_idle()  # if they are silent too, each would cost another timeout

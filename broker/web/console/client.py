@@ -85,7 +85,7 @@ class ConsoleClient:
         Args:
             message: A request from `odradek.protocol.messages`.
             node_id: The broker; None for this one. Other brokers accept only `forwarding.FORWARDED_APIS`.
-            version: The API version; None for the latest, which may identify topics by id instead of by name.
+            version: The highest API version to use; None for the latest, which may identify topics by id.
 
         Raises:
             HttpError: The broker is not ready, is unreachable or did not respond (503). The request may take effect.
@@ -98,10 +98,11 @@ class ConsoleClient:
         peer_id = None if node_id == components.config.node_id else node_id
         throttle_key = self._user.principal, peer_id, message.API_KEY
         await self._throttles.wait(throttle_key)
-        api_version = message.MAX_VERSION if version is None else version
+        max_version = message.MAX_VERSION if version is None else version
         # A search sends hundreds of fetches, whose records are not copied. A thread would cost more than it saves.
         run = _run_inline if isinstance(message, FetchRequest) else self._run_in_executor
         try:
+            api_version = await forwarder.negotiate_version(peer_id, message.API_KEY, max_version)
             frame = await forwarder.send(
                 await run(lambda: bytes(encode_request(message, api_version, 0, CLIENT_ID))),
                 principal=self._user.principal,

@@ -2,13 +2,15 @@
 
 Kafka's APIs do not expose segments, lag history or rebalance reasons, so the broker that has the state runs the same
 reader as for its own pages and returns the model as JSON. The call travels in an Envelope (`api.forwarding`), and the
-reader applies the user's ACLs. Named tuples are sent as arrays, so both brokers must run the same version.
+reader applies the user's ACLs. Named tuples are sent as arrays, so each call names the version of its reader's
+types, and a broker whose release has other types rejects it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import zlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from enum import Enum
@@ -17,7 +19,6 @@ from operator import attrgetter
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from odradek import __version__
 from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.runtime.timeouts import timeout
@@ -51,6 +52,11 @@ READERS: dict[str, Reader[Any]] = {
 MAX_CALL_BYTES = 65_536
 TIMEOUT_S = 3.0
 """A page that asks all brokers is shown without those that take longer."""
+_FIRST_VERSION = "0.1.0"
+_FIRST_FINGERPRINTS = frozenset(
+    ("4d68d281", "7ab72ba7", "93c170cc", "cb93198d", "5eb9424f", "901215bb", "4ae06996", "19d5f085", "6a59e35c")
+)
+"""The readers of brokers with schema version 2, which send and expect _FIRST_VERSION instead. Never add to these."""
 
 
 async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: object) -> T:
@@ -64,7 +70,7 @@ async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: o
         return await reader(components, user, *args)
     if (forwarder := components.get_forwarder()) is None:
         raise HttpError(UNAVAILABLE, "the broker is not ready")
-    call = CONSOLE_READ_PREFIX + json.dumps([__version__, reader.__name__, *args]).encode()
+    call = CONSOLE_READ_PREFIX + json.dumps([compute_version(reader), reader.__name__, *args]).encode()
     try:
         reply = await forwarder.send(call, principal=user.principal, host=user.host, node_id=node_id)
     except ForwardingError as error:
@@ -117,12 +123,32 @@ def _parse_call(call: bytes) -> tuple[Reader[Any], list[object]]:
     """Check the call, which any client can send if the cluster has no authorizer."""
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         caller_version, name, *args = json.loads(call[:MAX_CALL_BYTES])
-        if caller_version != __version__:
+        if caller_version != compute_version(READERS[name]):
             raise HttpError(UNAVAILABLE, "the brokers run different versions of Odradek")
         hints = list(get_type_hints(READERS[name]).values())[2:-1]
         if all(_has_type(arg, hint) for arg, hint in zip(args, hints, strict=True)):
             return READERS[name], args
     raise HttpError("400 Bad Request", "malformed console request")
+
+
+@cache
+def compute_version(reader: Reader[Any]) -> str:
+    """Return a fingerprint of the types of a reader's arguments and result."""
+    types = [_describe_type(hint) for hint in list(get_type_hints(reader).values())[2:]]
+    fingerprint = f"{zlib.crc32(json.dumps(types).encode()):08x}"
+    return _FIRST_VERSION if fingerprint in _FIRST_FINGERPRINTS else fingerprint
+
+
+def _describe_type(hint: Any) -> object:
+    """Describe what determines the encoding, independently of class names and of the Python version."""
+    if origin := get_origin(hint):
+        args = [_describe_type(arg) for arg in get_args(hint)]
+        return sorted(args, key=str) if origin in (Union, UnionType, Literal) else [origin.__name__, *args]
+    if not isinstance(hint, type):
+        return repr(hint)
+    if issubclass(hint, Enum):
+        return [member.value for member in hint]
+    return {name: _describe_type(field) for name, field in get_type_hints(hint).items()} or hint.__name__
 
 
 def _has_type(value: object, hint: Any) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import struct
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from unittest import mock
 
@@ -24,6 +25,8 @@ from odradek.broker.security.tls_listeners import TlsListeners
 from odradek.config.builders import build_network_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.loader import load_config
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_user_scram_credentials import (
     AlterUserScramCredentialsRequest,
     ScramCredentialUpsertion,
@@ -162,3 +165,31 @@ async def test_requests_to_a_hung_broker_are_bounded_and_time_out(monkeypatch: p
         failures = await asyncio.gather(*requests, return_exceptions=True)
     assert all(isinstance(failure, PeerUnavailable) for failure in failures)
     assert ["too many" in str(failure) for failure in failures] == [False] * 5 + [True] * 2
+
+
+async def test_requests_to_an_older_broker_use_the_latest_common_version() -> None:
+    received, has_closed = [], asyncio.Event()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Support ApiVersions 0, and ListGroups 1 and 2."""
+        with closing(writer), suppress(EOFError, ConnectionError):
+            while frame := await reader.readexactly(int.from_bytes(await reader.readexactly(4))):
+                api_key, version = struct.unpack_from(">hh", frame)
+                if api_key == ApiKey.API_VERSIONS:
+                    error_code = ErrorCode.UNSUPPORTED_VERSION if version else ErrorCode.NONE
+                    body = struct.pack(">hi3h", error_code, 1, ApiKey.LIST_GROUPS, 1, 2)
+                else:
+                    received.append(version)
+                    body = bytes(10)
+                writer.write((4 + len(body)).to_bytes(4) + frame[4:8] + body)
+        has_closed.set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        with closing(create_client(server.sockets[0].getsockname()[1], PeerSecurity())) as client:
+            for max_version in (4, 1):
+                await client.request(2, ListGroupsRequest(), max_version, timeout_s=60)
+            assert await client.negotiate_version(2, ApiKey.LIST_GROUPS, 4) == 2
+            with pytest.raises(PeerUnavailable, match="LIST_GROUPS"):
+                await client.request(2, ListGroupsRequest(), 0, timeout_s=60)
+        await has_closed.wait()
+    assert received == [2, 1]

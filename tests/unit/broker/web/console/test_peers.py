@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import AsyncMock
 
 import pytest
 
-from odradek import __version__
-from odradek.broker.api.forwarding import ForwardingError
+from odradek.broker.api.forwarding import ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.web.console import pages
-from odradek.broker.web.console.client import ConsoleClient
+from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.model import TopicRow
-from odradek.broker.web.console.peers import READERS, decode_reply, serve_read
+from odradek.broker.web.console.peers import READERS, compute_version, decode_reply, serve_read
 from odradek.broker.web.console.resources import merge_topics
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
+from odradek.protocol.messages.list_offsets import ListOffsetsRequest
 from odradek.protocol.records.builder import build_batch
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness
@@ -33,9 +34,11 @@ def harness(tmp_path: Path) -> StatusHarness:
     return harness
 
 
-async def call(harness: StatusHarness, name: str, *args: Any, version: str = __version__) -> Any:
+async def call(harness: StatusHarness, name: str, *args: Any, version: str = "") -> Any:
+    reader = READERS.get(name, READERS["read_group"])
+    version = version or compute_version(reader)
     reply = await serve_read(harness.context, json.dumps([version, name, *args]).encode(), "User:a", "127.0.0.1")
-    return decode_reply(READERS.get(name, READERS["read_group"]), reply)
+    return decode_reply(reader, reply)
 
 
 @pytest.mark.parametrize(
@@ -72,6 +75,28 @@ async def test_errors_reach_the_caller(harness: StatusHarness) -> None:
         await call(harness, "read_group", "g")
 
 
+def test_version_of_a_reader_changes_only_with_its_types() -> None:
+    def compute(name: str, **fields: type) -> str:
+        async def reader() -> None: ...
+
+        result = list[NamedTuple(name, list(fields.items()))] | None
+        reader.__annotations__ = {"components": Any, "user": HttpUser, "return": result}
+        return compute_version(reader)
+
+    assert compute("Row", a=int) == compute("Renamed", a=int)
+    variants = [{"a": int}, {"a": str}, {"a": int, "b": int}, {"b": int, "a": int}]
+    assert len({compute("Row", **fields) for fields in variants}) == len(variants)
+
+
+async def test_forwarded_request_has_the_negotiated_version(harness: StatusHarness) -> None:
+    reply = SimpleNamespace(error_code=0, response_data=bytes(8))  # a correlation id and no topics
+    peers = SimpleNamespace(negotiate_version=AsyncMock(return_value=1), request=AsyncMock(return_value=reply))
+    harness.context.get_forwarder = lambda: RequestForwarder(None, peers)
+    client = ConsoleClient(harness.context, HttpUser("User:a", "127.0.0.1"), asyncio.to_thread, Throttles())
+    assert not (await client.request(ListOffsetsRequest(), node_id=7)).topics
+    assert int.from_bytes(peers.request.call_args.args[1].request_data[2:4]) == 1
+
+
 def test_merged_topic_counts_the_unreported_partitions() -> None:
     row = TopicRow("t", 3, 0, 1, 100, 10, None, None, None, elsewhere_count=2)
     peer_rows = [row._replace(bytes_in=5.0), row._replace(name="not yet known here")]
@@ -86,7 +111,7 @@ async def test_page_names_an_unreachable_broker(
         raise ForwardingError("unreachable")
 
     monkeypatch.setattr(pages, "gather_issues", AsyncMock())
-    harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
+    harness.context.get_forwarder = lambda: SimpleNamespace(send=send, negotiate_version=AsyncMock(return_value=1))
     image = SimpleNamespace(unfenced_brokers=lambda: [SimpleNamespace(broker_id=node_id) for node_id in (1, 7)])
     monkeypatch.setattr(ConsoleClient, "image", image)
     assert b"No report from broker 7" in (await harness.pages.handle(HttpRequest(path, "", ""))).body
