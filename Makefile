@@ -46,7 +46,8 @@ export ODRADEK_PURE := 1
 endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
-	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean
+	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
+	test-upgrade record-migrations
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -60,6 +61,8 @@ help:
 	@echo "make test-one T=...    run one directory, file or test without compiling; SEED=... sets the seed"
 	@echo "make test-extended     run the slow tests and those that need Java, Chromium, root or other tools"
 	@echo "make test-cluster      run all stock-client conformance tests against three brokers"
+	@echo "make test-upgrade      upgrade three brokers of the previous release under load; needs the Git history"
+	@echo "make record-migrations record the checksums of the cluster's schema migrations after adding one"
 	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
 	@echo "make test-all          run test and test-extended with every sweep at its full size"
 	@echo "make soak [ROUNDS=n]   run the randomised tests and the simulator with new random seeds"
@@ -160,6 +163,13 @@ test: setup $(COLLECTION_STAMP)
 
 test-cluster: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) tests/conformance
+
+test-upgrade: dev jvm
+	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
+
+record-migrations:
+	cd broker/cluster/migrations && $$(command -v sha256sum || echo shasum -a 256) *.sql \
+		> ../../../tests/unit/broker/cluster/migrations.sha256
 
 test-extended: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) $(CLUSTER_SAMPLE)

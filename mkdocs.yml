@@ -53,6 +53,7 @@ nav:
           - how-to/tune.md
           - how-to/backup-and-upgrade.md
           - how-to/cluster-migration.md
+          - how-to/cluster-upgrade.md
       - Fix problems:
           - how-to/troubleshooting.md
           - how-to/alerts.md

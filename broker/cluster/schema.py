@@ -1,7 +1,9 @@
-"""Creation and version check of the PostgreSQL schema."""
+"""Creation, version check and migration of the PostgreSQL schema. See "Upgrades" in docs/design/cluster.md."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from importlib import resources
 from typing import Final, NamedTuple
 
@@ -9,10 +11,34 @@ import asyncpg
 
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import loop_time_s
 
-_MIGRATIONS: Final = {int(file.name[:3]): file for file in (resources.files(__package__) / "migrations").iterdir()}
-FIRST_VERSION: Final = min(_MIGRATIONS)
-SCHEMA_VERSION: Final = max(_MIGRATIONS)
+logger: Final = logging.getLogger(__name__)
+
+_DIRECTORY: Final = resources.files(__package__) / "migrations"
+MIGRATIONS: Final = {int(file.name[:3]): file for file in _DIRECTORY.iterdir() if file.name.endswith(".sql")}
+FIRST_VERSION: Final = min(MIGRATIONS)
+SCHEMA_VERSION: Final = max(MIGRATIONS)
+
+LOCK_TIMEOUT_MS: Final = 100
+"""Brokers queue behind a migration that waits for a table. This is also far below PostgreSQL's deadlock_timeout."""
+MIGRATION_TIMEOUT_S: Final = 3600.0
+MIN_BACKOFF_S: Final = 0.1
+MAX_BACKOFF_S: Final = 2.0
+PROGRESS_INTERVAL_S: Final = 10.0
+
+_LOCK_TABLES: Final = """
+    SELECT string_agg(format('LOCK odradek.%I IN %s EXCLUSIVE MODE;', tablename,
+        CASE tablename WHEN 'migrations' THEN 'ACCESS' ELSE 'SHARE UPDATE' END), '' ORDER BY tablename <> 'migrations')
+    FROM pg_tables WHERE schemaname = 'odradek'
+"""
+"""Returns statements that wait for backups and interrupt autovacuum. Their locks block no call of a running broker."""
+_IS_FIRST_VERSION: Final = (
+    "SELECT 1 FROM pg_proc WHERE pronamespace = 'odradek'::regnamespace AND proname = 'probe_wal'"
+)
+"""Earlier schemas also had the number 2. This function was the last addition."""
 _TABLE_EXISTS: Final = "SELECT 1 FROM pg_tables WHERE schemaname = 'odradek' AND tablename = $1"
 
 
@@ -27,7 +53,7 @@ class ClusterInfo(NamedTuple):
 
 
 async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_active: bool = True) -> ClusterInfo:
-    """Create the schema unless it exists. Several brokers may call this at the same time.
+    """Create the schema unless it exists, but never upgrade it. Several brokers may call this at the same time.
 
     Args:
         connection: The database.
@@ -44,25 +70,46 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
 
     async def create(session: asyncpg.Connection) -> ClusterInfo:
         # The lock is only for changes: a broker that is cut off while it holds it would delay others for a minute.
-        if await read_version(session) < SCHEMA_VERSION:
+        if not await read_version(session):
             async with transaction(session):
                 await migrate(session, cluster_id, is_active=is_active)
-        row = await session.fetchrow("SELECT * FROM odradek.cluster")
-        if row["schema_version"] > SCHEMA_VERSION:
+        if (version := await read_version(session)) < SCHEMA_VERSION:
             raise ClusterError(
-                f"the database has schema version {row['schema_version']}, but this release supports version "
-                f"{SCHEMA_VERSION}; upgrade the broker"
+                f"the database has schema version {version}, but this release needs version {SCHEMA_VERSION}; "
+                "upgrade a broker first, or run this command with the brokers' release"
             )
+        row = await session.fetchrow("SELECT * FROM odradek.cluster")
         return ClusterInfo(row["cluster_id"], row["is_active"], row["is_store_claimed"])
 
     return await connection.run(create)
 
 
 async def read_version(session: asyncpg.Connection) -> int:
-    """Return the number of the latest applied migration, or 0 if the database has no schema."""
+    """Return the number of the latest applied migration, which may exceed SCHEMA_VERSION, or 0 without a schema.
+
+    Raises:
+        ClusterError: This release can neither use nor migrate the schema.
+    """
+    if not await session.fetchval(_TABLE_EXISTS, "cluster"):
+        return 0
+    version = min_version = await session.fetchval("SELECT schema_version FROM odradek.cluster")
+    if version is None:
+        raise ClusterError("the table odradek.cluster is empty; a restore of the database may be incomplete")
     if await session.fetchval(_TABLE_EXISTS, "migrations"):
-        return int(await session.fetchval("SELECT max(version) FROM odradek.migrations"))
-    return FIRST_VERSION if await session.fetchval(_TABLE_EXISTS, "cluster") else 0
+        version = await session.fetchval("SELECT max(version) FROM odradek.migrations")
+        if version is None:
+            raise ClusterError("the table odradek.migrations is empty; a restore of the database may be incomplete")
+    elif not await session.fetchval(_IS_FIRST_VERSION):
+        raise ClusterError(
+            f"the database has a development schema with version {version}, which cannot be migrated to this release's "
+            f"version {SCHEMA_VERSION}; export the cluster with the release that created it, and import it again"
+        )
+    if min_version > SCHEMA_VERSION:
+        raise ClusterError(
+            f"the database needs a release with schema version {min_version} or later, but this release has version "
+            f"{SCHEMA_VERSION}; upgrade the broker"
+        )
+    return int(version)
 
 
 async def lock_schema(session: asyncpg.Connection) -> None:
@@ -73,13 +120,59 @@ async def lock_schema(session: asyncpg.Connection) -> None:
 async def migrate(
     session: asyncpg.Connection, cluster_id: str, *, is_active: bool = True, version: int = SCHEMA_VERSION
 ) -> None:
-    """Apply the missing migrations up to `version` in the caller's transaction. See `ensure_schema`."""
+    """Apply the missing migrations up to `version` in the caller's transaction, while no broker is running."""
     await lock_schema(session)
     current = await read_version(session)
-    for number in sorted(number for number in _MIGRATIONS if current < number <= version):
-        await session.execute(_MIGRATIONS[number].read_text())
+    for number in sorted(number for number in MIGRATIONS if current < number <= version):
+        await session.execute(_read_script(number))
         if number == FIRST_VERSION:
             query = "INSERT INTO odradek.cluster (cluster_id, schema_version, is_active) VALUES ($1, $2, $3)"
             await session.execute(query, cluster_id, number, is_active)
-        else:
-            await session.execute("INSERT INTO odradek.migrations (version) VALUES ($1)", number)
+
+
+async def upgrade_schema(connection: DatabaseConnection) -> None:
+    """Apply the migrations that an existing schema lacks, while other brokers use it. Raises like `ensure_schema`."""
+    while 0 < (version := await connection.run(read_version)) < SCHEMA_VERSION:
+        await _apply_online(connection, min(number for number in MIGRATIONS if number > version))
+
+
+async def _apply_online(connection: DatabaseConnection, number: int) -> None:
+    """Apply a migration in its own transaction, which is repeated until it gets its locks."""
+    started_s, lock_timeout_count = loop_time_s(), 0
+
+    async def attempt(session: asyncpg.Connection) -> bool:
+        try:
+            async with transaction(session):
+                await lock_schema(session)
+                if await read_version(session) < number:
+                    # One message locks the tables and commits, so losing this broker cannot leave them locked.
+                    await session.execute(
+                        f"{await session.fetchval(_LOCK_TABLES)} SET LOCAL lock_timeout = '{LOCK_TIMEOUT_MS}ms';"
+                        f"{_read_script(number)}; COMMIT AND CHAIN"
+                    )
+        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+            return False
+        return True
+
+    async def log_progress() -> None:
+        while True:
+            elapsed_s = loop_time_s() - started_s
+            logger.info(
+                "migrating the schema version=%d elapsed_s=%d lock_timeouts=%d", number, elapsed_s, lock_timeout_count
+            )
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+
+    backoff, tasks = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S), TaskOwner("schema")
+    tasks.spawn("progress", log_progress())
+    try:
+        while not await connection.run(attempt, timeout_s=MIGRATION_TIMEOUT_S):
+            lock_timeout_count += 1
+            await backoff.sleep()
+    finally:
+        await tasks.close()
+    logger.info("schema migrated version=%d elapsed_ms=%d", number, (loop_time_s() - started_s) * 1000)
+
+
+def _read_script(number: int) -> str:
+    script = MIGRATIONS[number].read_text(encoding="utf-8")
+    return script if number == FIRST_VERSION else f"{script}\n; INSERT INTO odradek.migrations VALUES ({number})"

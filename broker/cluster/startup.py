@@ -13,7 +13,7 @@ import asyncpg
 
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
-from odradek.broker.cluster.schema import ClusterInfo, ensure_schema
+from odradek.broker.cluster.schema import ClusterInfo, ensure_schema, upgrade_schema
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.remote.backend import StoreRejected
@@ -38,12 +38,17 @@ _SETTINGS_QUERY: Final = """
 
 
 async def open_cluster(connection: DatabaseConnection, new_cluster_id: str) -> ClusterInfo:
-    """Return the cluster in the database, which is created with `new_cluster_id` if there is none.
+    """Upgrade the schema and return its cluster, which is created with `new_cluster_id` if there is none.
 
     Raises:
-        ClusterError: The login is rejected, the schema is newer, or the cluster is not active.
+        ClusterError: The login is rejected, the schema is incompatible, or the cluster is not active.
     """
-    cluster = await _retry("PostgreSQL", partial(ensure_schema, connection, new_cluster_id))
+
+    async def attempt() -> ClusterInfo:
+        await upgrade_schema(connection)
+        return await ensure_schema(connection, new_cluster_id)
+
+    cluster = await _retry("PostgreSQL", attempt)
     if not cluster.is_active:
         raise ClusterError(f"cluster {cluster.cluster_id} is not active: it is being imported or has been exported")
     return cluster

@@ -86,7 +86,7 @@ def test_cache_of_another_cluster(cluster: Cluster, broker_factory: BrokerFactor
 @pytest.mark.parametrize(
     ("change", "undo", "text"),
     [
-        ("schema_version = schema_version + 1", "schema_version = schema_version - 1", "upgrade the broker"),
+        ("schema_version = schema_version + 99", "schema_version = schema_version - 99", "upgrade the broker"),
         ("is_active = false", "is_active = true", "is not active"),
     ],
 )

@@ -1,0 +1,220 @@
+"""Schema migrations, and a rolling upgrade from the previous release."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from urllib.request import urlopen
+
+import asyncpg
+import pytest
+
+from odradek.broker.cluster import schema
+from odradek.broker.cluster.connection import DatabaseConnection
+from odradek.broker.cluster.connector import Connector
+from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, migrate, read_version
+from odradek.broker.cluster.startup import open_cluster
+from odradek.broker.cluster.writer import Writer
+from odradek.broker.tools.migration.session import read_cluster
+from tests.support.broker import ROOT
+from tests.support.client_host import ClientHost
+from tests.support.clients import stock_clients
+from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.history.nemesis import ReplicatedPostgres
+from tests.support.postgres import Postgres
+from tests.support.proxies import TcpProxy
+from tests.support.seaweedfs import S3Location
+from tests.support.sweeps import IS_FULL_SIZE
+from tests.support.upgrade_workload import UpgradeWorkload
+
+PREVIOUS_RELEASE = "cd47170e"
+AddMigration = Callable[[str], None]
+INTERFACE = """
+    SELECT format('%s %s', oid::regprocedure, pg_get_function_result(oid))
+    FROM pg_proc WHERE pronamespace = 'odradek'::regnamespace
+    UNION SELECT format('%s %s %s %s %s', relname, attnum, attname, atttypid::regtype,
+        CASE WHEN relkind = 'c' OR relname = 'segments' THEN relnatts END)
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+    WHERE relnamespace = 'odradek'::regnamespace AND relkind <> 'i' AND attnum > 0
+"""
+"""The functions and columns. Rows that brokers send as arguments must also keep their number of columns."""
+
+
+@pytest.fixture
+def url(postgres: Postgres) -> str:
+    return postgres.url(postgres.create_database())
+
+
+@pytest.fixture
+async def session(url: str) -> AsyncIterator[asyncpg.Connection]:
+    """A connection to a database that has the first version of the schema."""
+    session, _ = await Connector(url).connect("test")
+    await migrate(session, "old", version=FIRST_VERSION)
+    yield session
+    await session.close()
+
+
+@pytest.fixture
+async def add_migration(session: asyncpg.Connection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AddMigration:
+    """Brings the database up to date, and defines the next migration."""
+    await migrate(session, "old")
+
+    def add(script: str) -> None:
+        (tmp_path / "next.sql").write_text(script)
+        monkeypatch.setitem(schema.MIGRATIONS, SCHEMA_VERSION + 1, tmp_path / "next.sql")
+        monkeypatch.setattr(schema, "SCHEMA_VERSION", SCHEMA_VERSION + 1)
+
+    return add
+
+
+async def start_broker(url: str) -> None:
+    with closing(DatabaseConnection(Connector(url), "broker")) as connection:
+        assert (await open_cluster(connection, "new")).cluster_id == "old"
+
+
+async def wait_for_blocked_session(session: asyncpg.Connection) -> None:
+    query = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+    async with asyncio.timeout(60):
+        while not await session.fetchval(query):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_concurrent_brokers_apply_each_migration_once(url: str, session: asyncpg.Connection) -> None:
+    await asyncio.gather(*(start_broker(url) for _ in range(3)))
+    applied = await session.fetchval("SELECT array_agg(version ORDER BY version) FROM odradek.migrations")
+    assert [FIRST_VERSION, *applied] == sorted(schema.MIGRATIONS)
+
+
+async def test_migrations_keep_the_interface_of_every_version_that_may_join(session: asyncpg.Connection) -> None:
+    interfaces = {}
+    for version in sorted(schema.MIGRATIONS):
+        await migrate(session, "old", version=version)
+        interfaces[version] = {row[0] for row in await session.fetch(INTERFACE)}
+    min_version = await session.fetchval("SELECT schema_version FROM odradek.cluster")
+    for version, interface in interfaces.items():
+        assert version < min_version or interface <= interfaces[SCHEMA_VERSION]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_development_schemas_are_rejected(url: str, session: asyncpg.Connection, version: int) -> None:
+    await session.execute(f"DROP FUNCTION odradek.probe_wal; UPDATE odradek.cluster SET schema_version = {version}")
+    for attempt in (lambda: start_broker(url), lambda: migrate(session, "old")):
+        with pytest.raises(ClusterError, match=f"version {version}.*version {SCHEMA_VERSION}"):
+            await attempt()
+    assert await session.fetchval("SELECT to_regclass('odradek.migrations')") is None
+
+
+async def test_broker_starts_on_a_newer_compatible_schema(url: str, session: asyncpg.Connection) -> None:
+    await migrate(session, "old")
+    await session.execute("INSERT INTO odradek.migrations VALUES (999)")
+    await start_broker(url)
+
+
+async def test_tools_do_not_migrate(url: str, session: asyncpg.Connection) -> None:
+    database = ClusterDatabase(url, Writer(1, -1, lambda _: None))
+    with closing(database), pytest.raises(ClusterError, match=f"version {FIRST_VERSION}.*version {SCHEMA_VERSION}"):
+        await read_cluster(database)
+    assert await read_version(session) == FIRST_VERSION
+
+
+async def test_failed_migration_changes_nothing(
+    url: str, session: asyncpg.Connection, add_migration: AddMigration
+) -> None:
+    add_migration("DELETE FROM odradek.cluster; SELECT 1 / 0")
+    with pytest.raises(ClusterError):
+        await start_broker(url)
+    assert await read_version(session) == SCHEMA_VERSION
+
+
+async def test_migration_yields_to_a_transaction_with_the_opposite_lock_order(
+    url: str, session: asyncpg.Connection, add_migration: AddMigration
+) -> None:
+    add_migration(
+        "SET deadlock_timeout = '1h'; ALTER TABLE odradek.cluster ADD x int; ALTER TABLE odradek.objects ADD x int"
+    )
+    async with session.transaction():
+        await session.execute("SET deadlock_timeout = '4s'; DELETE FROM odradek.objects")
+        starting = asyncio.create_task(start_broker(url))
+        await wait_for_blocked_session(session)
+        await session.execute("UPDATE odradek.cluster SET is_active = true")
+    await starting
+    assert await read_version(session) == SCHEMA_VERSION + 1
+
+
+async def test_migration_waits_for_a_backup_without_blocking_brokers(
+    url: str, session: asyncpg.Connection, add_migration: AddMigration
+) -> None:
+    add_migration("ALTER TABLE odradek.objects ADD x int")
+    async with session.transaction():
+        await read_version(session)
+        starting = asyncio.create_task(start_broker(url))
+        await wait_for_blocked_session(session)
+        await session.execute("LOCK odradek.objects IN ROW EXCLUSIVE MODE NOWAIT")
+    await starting
+
+
+async def test_broker_that_is_cut_off_during_a_migration_leaves_no_lock(
+    postgres: Postgres, url: str, session: asyncpg.Connection, add_migration: AddMigration
+) -> None:
+    add_migration("ALTER TABLE odradek.cluster ADD x int; SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock(1)")
+    await session.execute("SET lock_timeout = '30s'; SELECT pg_advisory_lock(1)")
+    with TcpProxy(postgres.port) as proxy:
+        starting = asyncio.create_task(start_broker(url.replace(f":{postgres.port}", f":{proxy.port}")))
+        await wait_for_blocked_session(session)
+        proxy.blackhole()
+        await session.execute("SELECT pg_advisory_unlock(1)")
+        assert await read_version(session) == SCHEMA_VERSION + 1
+        proxy.reset()
+        proxy.heal()
+        await starting
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def check_consoles(cluster: Cluster) -> None:
+    """Request pages that need other brokers. A failure raises HTTPError."""
+    for broker in cluster.running.values():
+        for path in ("/", "/topics", "/groups/copier", "/topics/source", "/topics/source/records"):
+            urlopen(f"http://{broker.host}:{broker.http_port}{path}", timeout=TIMEOUT_S).close()
+
+
+@pytest.mark.skipif(not IS_FULL_SIZE, reason="needs the Git history; run `make test-upgrade`")
+@pytest.mark.jvm
+@pytest.mark.timeout(900)
+def test_applications_see_no_error_in_a_rolling_upgrade(
+    s3_location: S3Location, stack: ExitStack, cluster_factory: ClusterFactory, tmp_path: Path
+) -> None:
+    archive = subprocess.check_output(["git", "archive", "--prefix=previous/", PREVIOUS_RELEASE], cwd=ROOT)
+    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive, check=True)
+    previous = {"PYTHONPATH": str(tmp_path / "previous/src"), "ODRADEK_PURE": "1"}
+    cluster = cluster_factory(
+        PRODUCTION_PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
+    )
+    assert cluster.query("SELECT to_regclass('odradek.migrations') IS NULL") == [["t"]]
+    client_host = stack.enter_context(closing(ClientHost()))
+    clients = {name: stock_clients(client_host)[name] for name in ("librdkafka", "java")}
+
+    with closing(UpgradeWorkload(cluster, clients)) as workload:
+        workload.wait_for_progress()
+        steps = [(1, {}), (2, {}), (2, previous), (2, {}), (3, {})]  # broker 2 is also rolled back once
+        for node_id, release in steps:
+            assert cluster[node_id].stop() == 0
+            workload.wait_for_progress()
+            cluster[node_id].environment = {**s3_location.environment, **release}
+            cluster.start(node_id)
+            cluster.wait_until_balanced()
+            workload.wait_for_progress()
+            check_consoles(cluster)
+        workload.finish()
+
+    assert cluster.query("SELECT max(version) FROM odradek.migrations") == [[str(SCHEMA_VERSION)]]
+    assert cluster.query("SELECT count(*) FROM odradek.writers") == [[str(3 + len(steps))]], "a broker was fenced"
