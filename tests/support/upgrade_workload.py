@@ -104,7 +104,7 @@ class UpgradeWorkload:
                 self.step_counts[name] = len(self._received[name])
 
     def _copy(self, name: str) -> None:
-        address = {"bootstrap.servers": self._bootstrap}
+        address = {"bootstrap.servers": self._bootstrap, "log_level": 0}
         producer = confluent_kafka.Producer({**address, "transactional.id": name})
         producer.init_transactions(TIMEOUT_S)
         config = {**address, "group.id": name, "auto.offset.reset": "earliest", "enable.auto.commit": False}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, closing
@@ -191,10 +192,16 @@ def check_consoles(cluster: Cluster) -> None:
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
 def test_applications_see_no_error_in_a_rolling_upgrade(
-    s3_location: S3Location, stack: ExitStack, cluster_factory: ClusterFactory, tmp_path: Path
+    s3_location: S3Location,
+    stack: ExitStack,
+    cluster_factory: ClusterFactory,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     archive = subprocess.check_output(["git", "archive", "--prefix=previous/", PREVIOUS_RELEASE], cwd=ROOT)
     subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive, check=True)
+    current = {"PYTHONPATH": os.environ["PYTHONPATH"]}  # the thread ownership check describes only the current code
+    monkeypatch.delenv("PYTHONPATH")
     previous = {"PYTHONPATH": str(tmp_path / "previous/src"), "ODRADEK_PURE": "1"}
     cluster = cluster_factory(
         PRODUCTION_PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
@@ -205,7 +212,7 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
 
     with closing(UpgradeWorkload(cluster, clients)) as workload:
         workload.wait_for_progress()
-        steps = [(1, {}), (2, {}), (2, previous), (2, {}), (3, {})]  # broker 2 is also rolled back once
+        steps = [(1, current), (2, current), (2, previous), (2, current), (3, current)]  # includes a rollback
         for node_id, release in steps:
             assert cluster[node_id].stop() == 0
             workload.wait_for_progress()
