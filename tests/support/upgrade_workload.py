@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
 from itertools import count
 
@@ -64,7 +64,8 @@ class UpgradeWorkload:
         """Stop all applications."""
         self._is_draining.set()
         self._is_closed.set()
-        self._executor.shutdown()
+        self._executor.shutdown(wait=False)
+        assert not wait(self._applications.values(), TIMEOUT_S).not_done, "an application hangs"
 
     def _start(self, name: str, run: Callable[..., None], *arguments: object) -> Future[None]:
         self._applications[name] = self._executor.submit(run, name, *arguments)
@@ -105,7 +106,9 @@ class UpgradeWorkload:
 
     def _copy(self, name: str) -> None:
         address = {"bootstrap.servers": self._bootstrap, "log_level": 0}
-        producer = confluent_kafka.Producer({**address, "transactional.id": name})
+        # Without these, send_offsets_to_transaction can hang when a broker leaves (librdkafka issue 5511).
+        workarounds = {"connections.max.idle.ms": 2_000, "metadata.recovery.strategy": "none"}
+        producer = confluent_kafka.Producer({**address, **workarounds, "transactional.id": name})
         producer.init_transactions(TIMEOUT_S)
         config = {**address, "group.id": name, "auto.offset.reset": "earliest", "enable.auto.commit": False}
         with closing(confluent_kafka.Consumer(config)) as consumer:
