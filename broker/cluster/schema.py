@@ -73,15 +73,20 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
         if not await read_version(session):
             async with transaction(session):
                 await migrate(session, cluster_id, is_active=is_active)
-        if (version := await read_version(session)) < SCHEMA_VERSION:
-            raise ClusterError(
-                f"the database has schema version {version}, but this release needs version {SCHEMA_VERSION}; "
-                "upgrade a broker first, or run this command with the brokers' release"
-            )
+        await require_version(session, SCHEMA_VERSION)
         row = await session.fetchrow("SELECT * FROM odradek.cluster")
         return ClusterInfo(row["cluster_id"], row["is_active"], row["is_store_claimed"])
 
     return await connection.run(create)
+
+
+async def require_version(session: asyncpg.Connection, min_version: int) -> None:
+    """Raise ClusterError if the schema is incompatible or older than `min_version`."""
+    if (version := await read_version(session)) < min_version:
+        raise ClusterError(
+            f"the database has schema version {version}, but this command needs version {min_version}; "
+            "upgrade a broker first, or use the brokers' release"
+        )
 
 
 async def read_version(session: asyncpg.Connection) -> int:

@@ -45,11 +45,12 @@ def run(action: str, arguments: Sequence[str]) -> int:
 
 async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
     # Imported here, because asyncpg is optional.
+    from odradek.broker.cluster.schema import FIRST_VERSION
     from odradek.broker.tools.migration.session import connect, load_cluster
     from odradek.broker.tools.migration.verifier import ClusterVerifier, select_partitions
 
     async with connect(resolver) as context:
-        partitions = select_partitions(await load_cluster(context), options.topic)
+        partitions = select_partitions(await load_cluster(context, FIRST_VERSION), options.topic)
         verifier = ClusterVerifier(context, ProgressBar, options.download)
         findings = [each for found in (await verifier.verify(partitions)).values() for each in found]
     for partition, kind, description, offsets, _ in findings:

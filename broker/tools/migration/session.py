@@ -20,7 +20,7 @@ from odradek.broker.cluster.connection import transaction
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
-from odradek.broker.cluster.schema import ensure_schema
+from odradek.broker.cluster.schema import SCHEMA_VERSION, require_version
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.remote.store import ObjectStore
@@ -91,24 +91,24 @@ async def connect(resolver: ConfigResolver) -> AsyncIterator[ClusterContext]:
         context.executors.close()
 
 
-async def read_cluster(database: ClusterDatabase) -> ClusterState:
-    """Return the state of an existing cluster, without creating one.
+async def read_cluster(database: ClusterDatabase, min_version: int = SCHEMA_VERSION) -> ClusterState:
+    """Return the state of an existing cluster, without creating or migrating its schema.
 
     Raises:
         MigrationError: The database holds no cluster.
-        ClusterError: The database is unavailable, or has another schema version.
+        ClusterError: The database is unavailable, or its schema is incompatible or older than `min_version`.
     """
     connection = database.metadata_connection
     if not (await connection.fetch_once("SELECT to_regclass('odradek.cluster') IS NOT NULL"))[0][0]:
         raise MigrationError(f"the database holds no cluster; check {POSTGRES_URL_KEY}")
-    await ensure_schema(connection, "")
+    await connection.run(lambda session: require_version(session, min_version))
     query = "SELECT cluster_id, is_active, metadata_end_offset > 0, import_source FROM odradek.cluster"
     return ClusterState(*(await connection.fetch_once(query))[0])
 
 
-async def read_complete_cluster(context: ClusterContext) -> ClusterState:
+async def read_complete_cluster(context: ClusterContext, min_version: int = SCHEMA_VERSION) -> ClusterState:
     """Like `read_cluster`, but also raise MigrationError if the cluster has no metadata, or another object store."""
-    cluster = await read_cluster(context.database)
+    cluster = await read_cluster(context.database, min_version)
     if not cluster.has_metadata:
         raise MigrationError("the cluster has no metadata: it has never run, or its import is incomplete")
     if await context.store.get_owner() != cluster.cluster_id:
@@ -116,9 +116,9 @@ async def read_complete_cluster(context: ClusterContext) -> ClusterState:
     return cluster
 
 
-async def load_cluster(context: ClusterContext) -> MetadataImage:
+async def load_cluster(context: ClusterContext, min_version: int = SCHEMA_VERSION) -> MetadataImage:
     """Return the current metadata. Raises like `read_complete_cluster`."""
-    return await load_image(context.database, (await read_complete_cluster(context)).cluster_id)
+    return await load_image(context.database, (await read_complete_cluster(context, min_version)).cluster_id)
 
 
 async def begin_import(database: ClusterDatabase, source: str) -> bool:

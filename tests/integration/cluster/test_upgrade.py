@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -120,6 +121,8 @@ async def test_tools_do_not_migrate(url: str, session: asyncpg.Connection) -> No
     database = ClusterDatabase(url, Writer(1, -1, lambda _: None))
     with closing(database), pytest.raises(ClusterError, match=f"version {FIRST_VERSION}.*version {SCHEMA_VERSION}"):
         await read_cluster(database)
+    with closing(database):
+        assert (await read_cluster(database, FIRST_VERSION)).cluster_id == "old"
     assert await read_version(session) == FIRST_VERSION
 
 
@@ -181,6 +184,11 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+def verify(cluster: Cluster) -> None:
+    command = [sys.executable, "-m", "odradek", "cluster", "verify", "--config", cluster[1].properties_path]
+    subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
+
+
 def check_consoles(cluster: Cluster) -> None:
     """Request pages that need other brokers. A failure raises HTTPError."""
     for broker in cluster.running.values():
@@ -206,12 +214,13 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
     cluster = cluster_factory(
         PRODUCTION_PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
     )
-    assert cluster.query("SELECT to_regclass('odradek.migrations') IS NULL") == [["t"]]
     client_host = stack.enter_context(closing(ClientHost()))
     clients = {name: stock_clients(client_host)[name] for name in ("librdkafka", "java")}
 
     with closing(UpgradeWorkload(cluster, clients)) as workload:
         workload.wait_for_progress()
+        verify(cluster)
+        assert cluster.query("SELECT to_regclass('odradek.migrations') IS NULL") == [["t"]]
         steps = [(1, current), (2, current), (2, previous), (2, current), (3, current)]  # includes a rollback
         for node_id, release in steps:
             assert cluster[node_id].stop() == 0
@@ -223,5 +232,6 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
             check_consoles(cluster)
         workload.finish()
 
+    verify(cluster)
     assert cluster.query("SELECT max(version) FROM odradek.migrations") == [[str(SCHEMA_VERSION)]]
     assert cluster.query("SELECT count(*) FROM odradek.writers") == [[str(3 + len(steps))]], "a broker was fenced"
