@@ -185,7 +185,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 def verify(cluster: Cluster) -> None:
-    command = [sys.executable, "-m", "odradek", "cluster", "verify", "--config", cluster[1].properties_path]
+    command = [sys.executable, "-m", "odradek", "cluster", "verify", cluster[1].properties_path]
     subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
 
 
