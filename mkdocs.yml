@@ -52,6 +52,7 @@ nav:
           - how-to/limits.md
           - how-to/tune.md
           - how-to/backup-and-upgrade.md
+          - how-to/cluster-backup.md
           - how-to/cluster-migration.md
           - how-to/cluster-upgrade.md
       - Fix problems:

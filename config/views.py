@@ -267,6 +267,8 @@ class ClusterConfig(NamedTuple):
     maintenance_interval_ms: int = key("odradek.cluster.maintenance.interval.ms")
     object_deletion_delay_ms: int = key("odradek.cluster.object.deletion.delay.ms")
     clock_max_skew_ms: int = key("odradek.cluster.clock.max.skew.ms")
+    snapshot_interval_ms: int = key("odradek.cluster.snapshot.interval.ms")
+    snapshot_retention_ms: int = key("odradek.cluster.snapshot.retention.ms")
     metadata_max_staleness_ms: int = key("odradek.cluster.metadata.max.staleness.ms")
 
 

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
+import asyncpg
+
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ControllerStopped, DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.placement import SharedReplicaPolicy
@@ -513,6 +515,22 @@ def _find_moving_brokers(image: MetadataImage, records: Sequence[object]) -> set
             if len(leaders) == 2 and min(leaders) >= 0:
                 node_ids |= leaders
     return node_ids
+
+
+async def read_image(session: asyncpg.Connection, cluster_id: str) -> MetadataImage:
+    """Return the current metadata, or raise CorruptMetadata. Blocks the event loop while it replays the log."""
+    query = """
+        SELECT end_offset, snapshot,
+            ARRAY(SELECT batch FROM odradek.metadata_log WHERE base_offset >= end_offset ORDER BY base_offset)
+        FROM (TABLE odradek.metadata_snapshots UNION ALL VALUES (0, NULL::bytea) ORDER BY 1 DESC LIMIT 1) latest
+    """
+    end_offset, snapshot, batches = await session.fetchrow(query)
+    image = MetadataImage(cluster_id, epoch=EPOCH)
+    if snapshot is not None:
+        image, _ = decode_snapshot(snapshot, SnapshotId(end_offset, EPOCH), cluster_id)
+    if (update := _replay(image, batches)) is None:
+        raise CorruptMetadata(f"the metadata log has a gap after offset {end_offset}")
+    return update[0]
 
 
 def _metadata_version(image: MetadataImage) -> int:

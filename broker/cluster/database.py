@@ -103,6 +103,7 @@ class ClusterDatabase:
         self.wal_connection = DatabaseConnection(connector, f"{name} wal")
         self.metadata_connection = DatabaseConnection(connector, f"{name} metadata")
         self.catalog_connection = DatabaseConnection(connector, f"{name} catalog")
+        self.snapshot_connection = DatabaseConnection(connector, f"{name} snapshot")  # open only during a snapshot
         # One silent connection makes the others suspect. Heartbeats test theirs anyway, and a new one delays fencing.
         connector.silence_listeners += (connection.close_if_idle for connection in self.connections[1:])
         self._operation_lock = asyncio.Lock()
@@ -111,7 +112,7 @@ class ClusterDatabase:
 
     @property
     def connections(self) -> tuple[DatabaseConnection, ...]:
-        """All connections."""
+        """The permanent connections."""
         return self.heartbeat_connection, self.wal_connection, self.metadata_connection, self.catalog_connection
 
     def close(self) -> None:
@@ -384,6 +385,47 @@ class ClusterDatabase:
                 listed, current = set(remote), set(stored.segments)
                 remote.replace(listed - current, current - listed)
 
+    # --- snapshots ---
+
+    async def read_snapshot_status(self, interval_ms: int) -> tuple[bool, float | None]:
+        """Return whether a snapshot is due, and the age in seconds of the latest complete one, if there is one."""
+        query = """
+            SELECT odradek.is_snapshot_due($1, $2), extract(epoch FROM now() - max(started_at))::float8
+            FROM odradek.snapshots WHERE is_complete
+        """
+        [row] = await self.catalog_connection.fetch(query, self.writer.id, min(interval_ms, MAX_DELAY_MS))
+        return row[0], row[1]
+
+    async def begin_snapshot(self, interval_ms: int) -> Row | None:
+        """Return the `key` and the `logical_time` of a new snapshot, or None if none is due."""
+        query = "SELECT key, logical_time FROM odradek.begin_snapshot($1, $2)"
+        return next(iter(await self._change(self.snapshot_connection, query, min(interval_ms, MAX_DELAY_MS))), None)
+
+    async def end_snapshot(self, completed_key: str | None) -> None:
+        """Record that a snapshot is uploaded or, with None, let other brokers try."""
+        await self._operation("end_snapshot", completed_key)
+
+    async def read_snapshots(self, retention_ms: int, min_count: int) -> list[Row]:
+        """Return all snapshots with the cluster's generation. The latest `min_count` complete ones never expire."""
+        query = """
+            SELECT key, s.logical_time, generation, started_at < now() - $1::bigint * interval '1 millisecond'
+                AND NOT EXISTS (SELECT FROM odradek.heartbeats WHERE writer_id = s.writer_id)
+                AND key NOT IN (SELECT key FROM odradek.snapshots WHERE is_complete ORDER BY logical_time DESC LIMIT $2)
+                AS is_expired
+            FROM odradek.snapshots s, odradek.cluster
+        """
+        return await self.catalog_connection.fetch(query, min(retention_ms, MAX_DELAY_MS), min_count)
+
+    async def forget_snapshots(self, keys: Sequence[str]) -> None:
+        """Release the objects of snapshots that have been deleted from the store."""
+        await self._operation("forget_snapshots", keys)
+
+    async def advance_logical_time(self) -> tuple[int, int]:
+        """Return the generation, and a logical time that no existing copy of the database has reached."""
+        query = "SELECT generation, odradek.advance_logical_time() FROM odradek.cluster, odradek.lock_writer($1)"
+        [row] = await self._change(self.catalog_connection, query)
+        return row[0], row[1]
+
     # --- garbage collection ---
 
     async def delete_removed_topics(self, topic_ids: Iterable[bytes], metadata_offset: int) -> None:
@@ -397,7 +439,7 @@ class ClusterDatabase:
             key = (await self._operation("mark_garbage", key, MAX_MARKED_OBJECTS))[0][0]
 
     async def list_garbage(self, delay_ms: int, max_count: int) -> list[str]:
-        """Return up to `max_count` objects that have been marked for `delay_ms`."""
+        """Return up to `max_count` objects that have been marked for `delay_ms`, and that no snapshot needs."""
         return [row[0] for row in await self._operation("list_garbage", min(delay_ms, MAX_DELAY_MS), max_count)]
 
     async def forget_objects(self, keys: Sequence[str]) -> None:

@@ -22,6 +22,10 @@ class DatabaseRegressed(ClusterError, BrokerStopping):
     """Committed rows have vanished, as after the promotion of an asynchronous standby or the restore of a backup."""
 
 
+class DatabaseReplaced(ClusterError):
+    """A restore has given the object store to another database."""
+
+
 class ControllerStopped(ControllerClosed, BrokerStopping):
     """The shared controller has stopped, for a reason that has been reported and that ends the broker."""
 

@@ -50,6 +50,10 @@ class ClusterInfo(NamedTuple):
     """False during an import and after an export."""
     is_store_claimed: bool
     """Whether an object store prefix already belongs to the cluster, so that an empty prefix is the wrong one."""
+    generation: int
+    """Increases with each restore."""
+    min_producer_id: int
+    """Lower producer ids were assigned before the latest restore."""
 
 
 async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_active: bool = True) -> ClusterInfo:
@@ -75,7 +79,7 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
                 await migrate(session, cluster_id, is_active=is_active)
         await require_version(session, SCHEMA_VERSION)
         row = await session.fetchrow("SELECT * FROM odradek.cluster")
-        return ClusterInfo(row["cluster_id"], row["is_active"], row["is_store_claimed"])
+        return ClusterInfo(*(row[field] for field in ClusterInfo._fields))
 
     return await connection.run(create)
 
@@ -115,6 +119,12 @@ async def read_version(session: asyncpg.Connection) -> int:
             f"{SCHEMA_VERSION}; upgrade the broker"
         )
     return int(version)
+
+
+async def list_tables(session: asyncpg.Connection) -> list[str]:
+    """Return the unqualified names of the schema's tables."""
+    query = "SELECT tablename FROM pg_tables WHERE schemaname = 'odradek' ORDER BY tablename"
+    return [row[0] for row in await session.fetch(query)]
 
 
 async def lock_schema(session: asyncpg.Connection) -> None:

@@ -12,8 +12,11 @@ from typing import Final, TypeVar
 import asyncpg
 
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
+from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ClusterInfo, ensure_schema, upgrade_schema
+from odradek.broker.cluster.snapshots.format import SNAPSHOTS_PREFIX
+from odradek.broker.cluster.snapshots.generations import check_database_is_current
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.remote.backend import StoreRejected
@@ -54,13 +57,16 @@ async def open_cluster(connection: DatabaseConnection, new_cluster_id: str) -> C
     return cluster
 
 
-async def claim_store(connection: DatabaseConnection, store: ObjectStore, cluster: ClusterInfo) -> None:
+async def claim_store(
+    connection: DatabaseConnection, store: ObjectStore, cluster: ClusterInfo, *, is_dry_run: bool = False
+) -> None:
     """Check that the store's prefix belongs to the cluster, or take it if the cluster has none yet.
 
     Args:
         connection: Connection to the cluster's database.
         store: The object store.
         cluster: The cluster's identity, as stored in the database.
+        is_dry_run: Whether to leave an unused prefix unclaimed.
 
     Raises:
         ClusterError: The prefix is not the cluster's.
@@ -69,10 +75,11 @@ async def claim_store(connection: DatabaseConnection, store: ObjectStore, cluste
 
     async def claim(is_claimed: bool) -> None:
         owner = await store.get_owner()
+        advice = "" if is_claimed else ". If the cluster's database is lost, run `odradek cluster restore`"
         if owner not in (None, cluster.cluster_id):
             raise ClusterError(
                 f"{store.url} belongs to cluster {owner}, but the database holds cluster {cluster.cluster_id}; "
-                "check odradek.object.store.url and odradek.cluster.postgres.url"
+                f"check odradek.object.store.url and odradek.cluster.postgres.url{advice}"
             )
         if owner is None and is_claimed:
             raise ClusterError(
@@ -83,22 +90,29 @@ async def claim_store(connection: DatabaseConnection, store: ObjectStore, cluste
         if owner is not None and not is_claimed and cluster.is_active and await _has_been_used(store):
             raise ClusterError(
                 f"{store.url} has been used by a cluster or single node with the id {owner}, but the database is new; "
-                "check odradek.cluster.postgres.url, or choose an unused prefix"
+                f"check odradek.cluster.postgres.url, or choose an unused prefix{advice}"
             )
-        await store.claim(cluster.cluster_id, is_shared=True)
+        if not is_dry_run:
+            await store.claim(cluster.cluster_id, is_shared=True)
 
     async def claim_exclusively(session: asyncpg.Connection) -> None:
         # Without the row lock, two new brokers with different URLs could each take their own prefix.
         async with transaction(session):
             await claim(await session.fetchval("SELECT is_store_claimed FROM odradek.cluster FOR UPDATE"))
-            await session.execute("UPDATE odradek.cluster SET is_store_claimed = true")
+            if not is_dry_run:
+                await session.execute("UPDATE odradek.cluster SET is_store_claimed = true")
 
     attempt = partial(claim, True) if cluster.is_store_claimed else partial(connection.run, claim_exclusively)
     await _retry("the object store", attempt)
 
 
+async def reject_outdated_database(context: ClusterContext, cluster: ClusterInfo) -> None:
+    """Raise ClusterError if a restore has replaced the database, or if the database is older than the store."""
+    await _retry("the object store", partial(check_database_is_current, context, cluster.generation))
+
+
 async def _has_been_used(store: ObjectStore) -> bool:
-    for prefix in ("packs", "wal", CLAIMS_PREFIX.rstrip("/")):
+    for prefix in ("packs", "wal", SNAPSHOTS_PREFIX, CLAIMS_PREFIX.rstrip("/")):
         async for _ in store.list(prefix):
             return True
     return False

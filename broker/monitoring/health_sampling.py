@@ -121,6 +121,7 @@ def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> No
     builder.add("opening_partitions", cluster.host.count_by_state().get("opening", 0))
     builder.add("peer_failures", 0 if (client := cluster.peer_offsets.get_client()) is None else client.failure_count)
     maintenance = cluster.store_maintenance
+    builder.add("snapshot_overdue_seconds", maintenance.snapshotter.overdue_s)
     builder.add("unknown_objects", maintenance.collector.unknown_object_count)
     builder.add("store_failures", cluster.wal.failed_upload_count, "wal")
     builder.add("store_failures", cluster.compaction_uploader.failure_count, "compaction")

@@ -35,12 +35,14 @@ from odradek.broker.cluster.peers.client import PeerClient
 from odradek.broker.cluster.peers.security import load_peer_security
 from odradek.broker.cluster.repair_requests import RepairRequestHandler
 from odradek.broker.cluster.schema import ClusterInfo
+from odradek.broker.cluster.snapshots.generations import watch_generation
 from odradek.broker.cluster.startup import (
     claim_store,
     find_endpoint_conflicts,
     log_differing_topic_defaults,
     log_unsafe_settings,
     open_cluster,
+    reject_outdated_database,
 )
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.writer import Writer
@@ -258,7 +260,11 @@ class ClusterMode:
         """See `BrokerMode`."""
         assert self.peers is not None
         return ClusterCoordinators(
-            runtime=self._runtime, controller=self.controller, partitions=self.storage.partitions, peers=self.peers
+            runtime=self._runtime,
+            controller=self.controller,
+            partitions=self.storage.partitions,
+            peers=self.peers,
+            min_producer_id=self._cluster.min_producer_id,
         )
 
     def create_write_handlers(
@@ -299,6 +305,7 @@ class ClusterMode:
         listeners = build_network_config(self._runtime.static_resolver).listeners
         if self._runtime.authorizer is not None or any(each.uses_sasl or each.uses_tls for each in listeners):
             self.context.tasks.spawn("staleness", self._restart_when_metadata_is_stale())
+        self.context.tasks.spawn("generation", watch_generation(self.context.store, self._cluster.generation))
         get = self._runtime.static_resolver.get
         self.store_maintenance.start(get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"))
 
@@ -355,6 +362,8 @@ class ClusterMode:
         new_cluster_id = runtime.config.cluster_id or format_uuid(random_uuid(runtime.rng.random_bytes))
         self._cluster = await open_cluster(connection, new_cluster_id)
         await log_unsafe_settings(connection)
+        if not self._cluster.is_store_claimed:  # otherwise the cache would get an id that a restore then replaces
+            await claim_store(connection, self.context.store, self._cluster, is_dry_run=True)
 
     async def _lock_dirs(self) -> None:
         await self.storage.lock_dirs(self._cluster.cluster_id, is_cache=True)
@@ -372,6 +381,7 @@ class ClusterMode:
         if self._is_rejoining:
             await wait_until_probe_passes(self.context, cluster_id, WATCHDOG_INTERVAL_MS / 1000)
         await claim_store(self.context.database.metadata_connection, self.context.store, self._cluster)
+        await reject_outdated_database(self.context, self._cluster)
 
     async def _load_metadata(self, shared: SharedSteps) -> None:
         runtime, context, controller = self._runtime, self.context, self.controller

@@ -19,12 +19,23 @@ class ClusterCoordinators(CoordinatorComponents):
     """Coordinators whose markers, verifications and share state go to the broker that is responsible for them."""
 
     def __init__(
-        self, *, runtime: RuntimeComponents, controller: Controller, partitions: PartitionManager, peers: PeerClient
+        self,
+        *,
+        runtime: RuntimeComponents,
+        controller: Controller,
+        partitions: PartitionManager,
+        peers: PeerClient,
+        min_producer_id: int,
     ) -> None:
         self._runtime = runtime
         self._peers = peers
         super().__init__(
-            runtime=runtime, controller=controller, partitions=partitions, peers=peers, is_distributed=True
+            runtime=runtime,
+            controller=controller,
+            partitions=partitions,
+            peers=peers,
+            is_distributed=True,
+            min_producer_id=min_producer_id,
         )
         runtime.scheduler.schedule_periodic("stale-coordinators", STALE_CHECK_INTERVAL_MS, self._reload_stale_shards)
 

@@ -55,6 +55,7 @@ class CoordinatorComponents:
         partitions: The hosted partitions.
         peers: Reaches the leaders of the other partitions.
         is_distributed: Whether shards move between brokers, and partitions may have other leaders.
+        min_producer_id: See `TransactionCoordinator`.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class CoordinatorComponents:
         partitions: PartitionManager,
         peers: Peers,
         is_distributed: bool = False,
+        min_producer_id: int = 0,
     ) -> None:
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
         self._partitions = partitions
@@ -92,6 +94,7 @@ class CoordinatorComponents:
             transaction_version=lambda: transaction_version(controller.image),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
+            min_producer_id=min_producer_id,
             has_remote_leaders=is_distributed,
             shards_move=is_distributed,
         )

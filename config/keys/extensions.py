@@ -155,7 +155,26 @@ KEYS: tuple[ConfigKey, ...] = (
         3_600_000,
         Range(0),
         MEDIUM,
-        "Time for which an unreferenced object is kept. A database backup can be restored only within this time.",
+        "Time for which an unreferenced object is kept even if no snapshot needs it. A database dump is complete only "
+        "within this time.",
+    ),
+    broker_key(
+        "odradek.cluster.snapshot.interval.ms",
+        LONG,
+        240_000,
+        Range(0),
+        MEDIUM,
+        "Time between the snapshots of the database that are written to the object store. A restore loses the changes "
+        "after its snapshot. 0 disables snapshots.",
+    ),
+    broker_key(
+        "odradek.cluster.snapshot.retention.ms",
+        LONG,
+        86_400_000,
+        Range(0),
+        MEDIUM,
+        "Time for which a snapshot and the objects that it needs are kept. The latest two snapshots do not expire "
+        "unless snapshots are disabled.",
     ),
     broker_key(
         "odradek.allow.unsupported",

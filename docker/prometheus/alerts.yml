@@ -574,6 +574,14 @@ groups:
           summary: "{{ $labels.operation }} requests of {{ $labels.instance }} to the object store are failing"
           description: "The database or the object store grows, or partitions are not compacted."
           runbook: docs/how-to/alerts.md#odradekstoremaintenancefailing
+      - alert: OdradekSnapshotOverdue
+        expr: odradek_cluster_snapshot_overdue_seconds{job="odradek"} > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports that the cluster snapshot is overdue"
+          description: "A restore from the object store would lose all changes since the latest snapshot."
+          runbook: docs/how-to/alerts.md#odradeksnapshotoverdue
       - alert: OdradekUnknownObjects
         expr: odradek_cluster_unknown_objects{job="odradek"} > 0
         for: 5m

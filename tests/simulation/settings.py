@@ -30,6 +30,7 @@ INTERVALS_MS = {
     "metadata.log.segment.ms": (3_000, 30_000),
     "odradek.cluster.checkpoint.interval.ms": (700, 2_000, 8_000),
     "odradek.cluster.maintenance.interval.ms": (1_500, 10_000),
+    "odradek.cluster.snapshot.interval.ms": (4_000, 20_000),
     "odradek.remote.orphan.sweep.interval.ms": (3_000, 20_000),
     "producer.id.expiration.check.interval.ms": (5_000,),
     "remote.log.manager.task.interval.ms": (1_000, 5_000),
@@ -75,6 +76,7 @@ SETTINGS = {
     "odradek.cluster.checkpoint.bytes": (4 * KIB, 32 * KIB),
     "odradek.cluster.object.deletion.delay.ms": (0, 3_000, 20_000),
     "odradek.cluster.session.timeout.ms": (3_000, 10_000),
+    "odradek.cluster.snapshot.retention.ms": (0, 15_000),
     "odradek.cluster.wal.inline.bytes.per.second": (0, 500),
 }
 CONSTANTS = {

@@ -27,7 +27,7 @@ def fake_cluster_monitor(node_id: int = 1) -> Any:
         "context": _Idle(database=database, writer=_Idle(node_id=node_id, has_lease=lambda: True)),
         "membership": _Idle(current=_Idle(members=())),
         "wal": _Idle(capacity=_Idle()),
-        "store_maintenance": _Idle(retention=_Idle(), merger=_Idle(), collector=_Idle()),
+        "store_maintenance": _Idle(retention=_Idle(), merger=_Idle(), collector=_Idle(), snapshotter=_Idle()),
         "host": _Idle(count_by_state=lambda: {"serving": 1}, find_offline=dict),
         "health": _Idle(check_writes=lambda: {"postgres": None}, list_offline=list),
         "clock": _Idle(),

@@ -1,7 +1,7 @@
 """Garbage collection and the orphan sweep. The live broker with the lowest node id runs both; concurrent runs are safe.
 
-Garbage is a registered object that has had no reference for the deletion delay. Its row is removed only after the
-object, so an interruption leaves nothing behind.
+Garbage is a registered object that has had no reference for the deletion delay, and that no snapshot needs. Its row is
+removed only after the object, so an interruption leaves nothing behind.
 
 An orphan is an object that was uploaded and never registered. The sweep reads the writers before it looks an object up:
 once a writer is fenced, or its floor is above the object's number, an unregistered object stays unregistered. Objects
@@ -17,6 +17,8 @@ from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
+from odradek.broker.cluster.snapshots.generations import record_deletion
+from odradek.broker.cluster.snapshots.snapshotter import delete_expired_snapshots
 from odradek.broker.cluster.writer import parse_object_key
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import RemoteStorageError
@@ -74,7 +76,9 @@ class GarbageCollector:
         database, store, image = self._context.database, self._context.store, self._context.image()
         await database.delete_removed_topics(image.topics_by_id, image.end_offset)
         await database.mark_garbage()
+        await delete_expired_snapshots(self._context)
         while keys := await database.list_garbage(self._context.config.object_deletion_delay_ms, MAX_KEYS_PER_STEP):
+            await record_deletion(self._context)
             # An imported segment of tiered storage has three objects, and counts as complete while it has a manifest.
             stems = [key.removesuffix(LOG_SUFFIX) for key in keys if parse_segment_key(key)]
             await store.delete([stem + MANIFEST_SUFFIX for stem in stems])

@@ -11,10 +11,11 @@ from odradek.broker.cluster.catalog.retention import TotalRetention
 from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
+from odradek.broker.cluster.snapshots.snapshotter import Snapshotter
 
 
 class StoreMaintenance:
-    """Runs retention, merging and garbage collection, each in its own task, so that none delays another.
+    """Runs retention, merging, garbage collection and snapshots, each in its own task, so that none delays another.
 
     Args:
         context: The shared state. The work ends with its tasks.
@@ -28,6 +29,7 @@ class StoreMaintenance:
         self.retention = TotalRetention(context, clock)
         self.merger = SegmentMerger(context)
         self.collector = GarbageCollector(context, clock, membership)
+        self.snapshotter = Snapshotter(context)
 
     def start(self, retention_check_interval_ms: int, initial_delay_ms: int) -> None:
         """Start the tasks, given log.retention.check.interval.ms and log.initial.task.delay.ms."""
@@ -35,6 +37,7 @@ class StoreMaintenance:
         retention_interval_ms = min(interval_ms, retention_check_interval_ms)
         tasks.spawn("retention", _repeat(self.retention.run_once, retention_interval_ms, initial_delay_ms))
         tasks.spawn("merge", _repeat(self.merger.run_once, interval_ms))
+        tasks.spawn("snapshots", self.snapshotter.run())
         tasks.spawn("garbage collection", _repeat(self._collect_garbage, interval_ms))
 
     async def _collect_garbage(self) -> None:

@@ -139,6 +139,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
+        min_producer_id: Producers with lower ids are fenced, because a restore may have lost their latest state. They
+            could otherwise commit a part of a transaction.
         has_remote_leaders: Whether partition leaders may be other brokers. EndTxn then waits for the markers.
         shards_move: Whether shards move between brokers. Transaction timeouts then start again when a shard is loaded,
             because producers could not end their transactions before.
@@ -163,10 +165,12 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
         max_batch_bytes: int = 1_000_000,
+        min_producer_id: int = 0,
         has_remote_leaders: bool = False,
         shards_move: bool = False,
     ) -> None:
         self._has_remote_leaders = has_remote_leaders
+        self._min_producer_id = min_producer_id
         self._shards_move = shards_move
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
         self._limits = limits
@@ -199,7 +203,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
 
     def _new_shard(self, partition: int) -> TransactionShard:
-        return TransactionShard(partition, self._now_ms, self._transaction_version, self._on_prepared, self._limits)
+        return TransactionShard(
+            partition, self._now_ms, self._transaction_version, self._on_prepared, self._limits, self._min_producer_id
+        )
 
     def _on_shard_loaded(self, partition: int, shard: TransactionShard) -> None:
         if self._shards_move:

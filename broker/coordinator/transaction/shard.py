@@ -34,6 +34,7 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionMetadata,
     prepare_complete,
     producer_after_completion,
+    retire_producer_ids,
 )
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
@@ -65,7 +66,9 @@ class TransactionShard:
         transaction_version: Callable[[], int],
         on_prepared: PreparedCallback,
         limits: ResourceLimits | None = None,
+        min_producer_id: int = 0,
     ) -> None:
+        self._min_producer_id = min_producer_id
         self.timeouts_start_ms = 0  # a transaction that started earlier times out as if it had started then
         self._limits = limits or ResourceLimits()
         self.partition = partition
@@ -95,7 +98,7 @@ class TransactionShard:
                 offset,
             )
         else:
-            self.transactions[transactional_id] = transaction
+            self.transactions[transactional_id] = retire_producer_ids(transaction, self._min_producer_id)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Do nothing: this topic is written outside of transactions."""

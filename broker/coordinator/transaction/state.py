@@ -236,3 +236,13 @@ def prepare_complete(current: TransactionMetadata, *, now_ms: int) -> Transactio
 def producer_after_completion(prepared: TransactionMetadata) -> ProducerIdAndEpoch:
     """Return the producer id and epoch that apply once a prepared transaction completes."""
     return prepare_complete(prepared, now_ms=prepared.updated_ms).producer
+
+
+def retire_producer_ids(current: TransactionMetadata, min_producer_id: int) -> TransactionMetadata:
+    """Exhaust the epoch of a producer id below the minimum. Its producer is fenced, and the next gets a new id."""
+    if current.producer_id >= min_producer_id:
+        return current
+    return current._replace(
+        producer_epoch=max(current.producer_epoch, MAX_USABLE_EPOCH),
+        next_producer_id=current.next_producer_id if current.next_producer_id >= min_producer_id else NO_PRODUCER_ID,
+    )

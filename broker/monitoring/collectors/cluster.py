@@ -220,13 +220,15 @@ def _list_operations(cluster: ClusterMonitor) -> Rows[_Operation]:
     yield ("compaction",), _Operation(uploader.failure_count, uploader.uploaded_bytes)
     yield ("hydration",), _Operation(cluster.hydrator.failure_count, cluster.hydrator.downloaded_bytes)
     yield ("merge",), _Operation(merger.failure_count, merger.merged_bytes)
+    snapshotter = cluster.store_maintenance.snapshotter
+    yield ("snapshot",), _Operation(snapshotter.failure_count, snapshotter.uploaded_bytes)
     yield ("garbage",), _Operation(cluster.store_maintenance.collector.failure_count, None)
 
 
 operations = METRICS.table(("operation",), _list_operations)
 operations.counter(
     "odradek_cluster_store_failures",
-    "Failed attempts, by operation: wal, checkpoint (offload), compaction, hydration, merge or garbage",
+    "Failed attempts, by operation: wal, checkpoint (offload), compaction, hydration, merge, snapshot or garbage",
     lambda operation: operation.failure_count,
 )
 operations.counter(
@@ -245,6 +247,16 @@ maintenance.counter(
     "odradek_cluster_expired_segments",
     "Remote segments that retention has removed",
     lambda maintenance: maintenance.retention.expired_segment_count,
+)
+maintenance.gauge(
+    "odradek_cluster_snapshot_age_seconds",
+    "Age of the cluster's latest snapshot, or the time since startup if it has none. Absent if snapshots are disabled",
+    lambda maintenance: maintenance.snapshotter.age_s,
+)
+maintenance.gauge(
+    "odradek_cluster_snapshot_overdue_seconds",
+    "Time by which the latest snapshot's age exceeds odradek.cluster.snapshot.interval.ms, or 0",
+    lambda maintenance: maintenance.snapshotter.overdue_s,
 )
 maintenance.gauge(
     "odradek_cluster_unknown_objects",

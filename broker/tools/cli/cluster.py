@@ -25,11 +25,15 @@ def run(arguments: Sequence[str]) -> int:
         from odradek.broker.tools.cli import cluster_repair
 
         return cluster_repair.run(arguments[0], arguments[1:])
+    if arguments and arguments[0] in ("restore", "snapshots"):
+        from odradek.broker.tools.cli import cluster_restore
+
+        return cluster_restore.run(arguments[0], arguments[1:])
     parser = CommandParser(
         "cluster",
-        "Print the cluster ID or the brokers. After the loss of an object, see `odradek cluster verify --help` and "
-        "`odradek cluster repair --help`. To migrate between a single node and a cluster, see "
-        "`odradek cluster import --help`, `odradek cluster export --help` and `odradek cluster activate --help`.",
+        "Print the cluster ID or the brokers. Other actions have their own --help: `snapshots` and `restore` recover "
+        "from a lost database, `verify` and `repair` from a lost object, and `import`, `export` and `activate` migrate "
+        "between a single node and a cluster.",
     )
     parser.add_argument(
         "action", choices=("cluster-id", "describe"), help="print the cluster ID, or also the brokers and their leaders"

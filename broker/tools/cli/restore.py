@@ -74,7 +74,7 @@ def run(arguments: Sequence[str]) -> int:
     resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_RESTORE)
     config = build_broker_config(resolver)
     if resolver.is_clustered or any(os.path.exists(os.path.join(path, CLUSTER_CACHE_FILE)) for path in config.log_dirs):
-        reason = "the log directories of a cluster member are a cache; restore its PostgreSQL database instead"
+        reason = "the log directories of a cluster member are a cache; run `odradek cluster restore` instead"
         raise CommandError(reason, status=EXIT_CANNOT_RESTORE)
     url = resolver.get("odradek.object.store.url")
     if not (url and resolver.get("remote.log.storage.system.enable")):

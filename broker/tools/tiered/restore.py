@@ -34,6 +34,7 @@ from odradek.broker.tools.tiered.local_log import LocalLogRestore
 from odradek.broker.tools.tiered.plan import (
     IGNORED,
     PartitionPlan,
+    RestoreError,
     TopicPlan,
     last_epoch,
     load_manifests,
@@ -120,6 +121,11 @@ class ClusterRestore:
     async def _plan(self) -> tuple[str, list[TopicPlan]]:
         inventory = await list_store(self._store)
         cluster_id = await read_owner(self._store, inventory)
+        if any(key.startswith(("snapshots/", "packs/", "wal/")) for key in inventory.other_keys):
+            reason = "the store has objects of cluster mode, which only `odradek cluster restore` restores"
+            if not inventory.segments:  # otherwise a single node has used it before an import or after an export
+                raise RestoreError(reason)
+            self.report.append(Change(IGNORED, self._store.url, reason))
         self.report += (Change(IGNORED, key, "unknown object") for key in sorted(inventory.other_keys))
         uploads = await load_manifests(self._store, inventory.segments, cluster_id, self._progress)
         return cluster_id, await plan_topics(

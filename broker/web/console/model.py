@@ -367,6 +367,7 @@ class ClusterSummary(NamedTuple):
     wal_max_bytes: int
     is_wal_full: bool
     offload_age_seconds: float
+    snapshot_age_seconds: float | None
 
 
 class Overview(NamedTuple):

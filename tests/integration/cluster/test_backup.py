@@ -1,31 +1,178 @@
-"""A cluster can be restored from a database backup, as the guide describes."""
+"""A cluster is restored from its object store or from a dump of its database, as the guide describes."""
 
 from __future__ import annotations
 
-from odradek.protocol.records.builder import build_batch
-from tests.support.cluster import ClusterFactory
+import json
+import subprocess
+import sys
+
+import pytest
+
+from odradek.protocol.errors import ErrorCode
+from tests.support import batches, offsets
+from tests.support.broker import BrokerStartupError
+from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.raw_client import eventually
+from tests.support.transactional_producer import RawProducer
+
+URL_KEY = "odradek.cluster.postgres.url"
+PROPERTIES = {
+    "log.retention.ms": "-1",
+    "offsets.topic.num.partitions": "1",
+    "transaction.state.log.num.partitions": "1",
+    "odradek.cluster.checkpoint.interval.ms": "200",
+    "odradek.cluster.maintenance.interval.ms": "300",
+    "odradek.cluster.object.deletion.delay.ms": "0",
+    "odradek.cluster.snapshot.interval.ms": "500",
+}
 
 
-def test_restored_backup_has_the_records_before_it(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({"log.retention.ms": "-1"}, size=1)
+def run(cluster: Cluster, command: str, *options: str, status: int = 0) -> str:
+    """Run a command with the config of the first broker, and return its output or its error message."""
+    cluster[1].prepare()
+    arguments = [sys.executable, "-m", "odradek", *command.split(), cluster[1].properties_path, *options]
+    result = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == status and "Traceback" not in result.stderr, result
+    return result.stderr if status == 2 else result.stdout
+
+
+def replace_database(cluster: Cluster) -> None:
+    cluster.database = cluster.postgres.create_database()
+    cluster[1].properties[URL_KEY] = cluster.postgres.url(cluster.database)
+
+
+def append(cluster: Cluster, topic: str, value: str) -> int:
+    with cluster.connect_to_leader(topic) as client:
+        return client.append(topic, batches.from_values(value))
+
+
+def read(cluster: Cluster, topic: str) -> list[bytes]:
+    return [record.value for record in cluster.read_records(topic)]
+
+
+def wait_for_snapshot(cluster: Cluster) -> str:
+    """Return the name of a snapshot that has begun after this call."""
+    [[now]] = cluster.query("SELECT logical_time FROM odradek.cluster")
+    query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND logical_time > {now}"
+    return eventually(lambda: cluster.query(query), timeout_s=TIMEOUT_S)[0][0].removeprefix("snapshots/")
+
+
+def wait_for_offload(cluster: Cluster) -> None:
+    eventually(lambda: not cluster.query("SELECT 1 FROM odradek.wal"), timeout_s=TIMEOUT_S)
+
+
+def delete_topic(cluster: Cluster, topic: str) -> None:
+    with cluster.connect() as client:
+        client.delete_topic(topic)
+
+
+def discard_expected_errors(cluster: Cluster, phrase: str) -> None:
+    assert [line for line in cluster[1].logged_errors() if phrase in line]
+    cluster[1].log_path.write_text("")
+
+
+def assert_startup_fails(cluster: Cluster, phrase: str) -> None:
+    with pytest.raises(BrokerStartupError, match=phrase):
+        cluster[1].start()
+    cluster[1].log_path.write_text("")
+
+
+def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES, size=1)
+    for topic in ("deleted", "kept", "transactional"):
+        cluster.create_topic(topic)
+        append(cluster, topic, "before")
+        wait_for_offload(cluster)
+    with cluster.connect() as client:
+        offsets.commit(client, "group", "kept", 1)
+        producer = RawProducer(client, "id").init()
+        assert producer.add_partitions("transactional", 0) == [0]
+        producer.send("transactional", "first half")
+        chosen = wait_for_snapshot(cluster)
+        producer.send("transactional", "second half")
+    append(cluster, "kept", "after")
+    delete_topic(cluster, "deleted")
+    eventually(lambda: cluster.query("SELECT 1 FROM odradek.objects WHERE last_snapshot > 0"), timeout_s=TIMEOUT_S)
+    wait_for_offload(cluster)
+    later, old_url = wait_for_snapshot(cluster), cluster[1].properties[URL_KEY]
+    epochs = [cluster.partitions("kept")[0].leader_epoch]
+    assert "already holds" in run(cluster, "cluster restore", status=2)
+    assert "stop all brokers" in run(cluster, "cluster restore", "--from-database", status=2)
+
+    replace_database(cluster)
+    assert "topic deleted:" in run(cluster, "cluster restore", "--snapshot", chosen, "--dry-run")
+    assert not cluster.query("SELECT 1 FROM pg_namespace WHERE nspname = 'odradek'")
+    assert not any(key.startswith("generations/") for key in cluster.object_keys())
+    run(cluster, "cluster restore", "--snapshot", chosen)
+    assert cluster[1].wait(timeout_s=TIMEOUT_S) == 1
+    discard_expected_errors(cluster, "has been restored")
+    cluster.start()
+    assert read(cluster, "deleted") == read(cluster, "kept") == [b"before"]
+    assert append(cluster, "kept", "restored") == 1
+    epochs.append(cluster.partitions("kept")[0].leader_epoch)
+    with cluster.connect_routing() as producer.client:
+        assert offsets.fetch_committed(producer.client, "group", "kept")[0] == 1
+        assert producer.finish(commit=True) == ErrorCode.PRODUCER_FENCED
+        assert RawProducer(producer.client, "id").init().producer_id > producer.producer_id + 1_000
+    eventually(lambda: cluster.query("SELECT 1 FROM odradek.objects WHERE last_snapshot > 0"), timeout_s=TIMEOUT_S)
+    wait_for_snapshot(cluster)
+    cluster.kill(wipe=True)
+    cluster[1].properties[URL_KEY] = old_url
+    assert_startup_fails(cluster, "has been restored")
+
+    replace_database(cluster)
+    run(cluster, "cluster restore", "--snapshot", later)
+    cluster.start()
+    assert read(cluster, "kept") == [b"before", b"after"]
+    assert epochs[0] < epochs[1] < cluster.partitions("kept")[0].leader_epoch
+
+
+def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.checkpoint.interval.ms": "3600000"}, size=1)
+    cluster.create_topic("t")
+    append(cluster, "t", "only in the database")
+    for _ in range(2):
+        wait_for_snapshot(cluster)
+    cluster.kill(wipe=True)
+    replace_database(cluster)
+    single_node = (f"--override={URL_KEY}=", "--override=remote.log.storage.system.enable=true")
+    assert "odradek cluster restore" in run(cluster, "restore", *single_node, status=2)
+    assert_startup_fails(cluster, "odradek cluster restore")
+    *_, previous, latest = (
+        json.loads(line)["name"] for line in run(cluster, "cluster snapshots", "--json").splitlines()
+    )
+    path = cluster.store_directory / "snapshots" / latest
+    data = path.read_bytes()
+    for damaged in (data[:-1], data[:500] + bytes([data[500] ^ 1]) + data[501:]):
+        path.write_bytes(damaged)
+        assert f"--snapshot {previous}" in run(cluster, "cluster restore", status=2)
+    run(cluster, "cluster restore", "--snapshot", previous)
+    cluster.start()
+    assert read(cluster, "t") == [b"only in the database"]
+
+
+@pytest.mark.parametrize("interval_ms", ["0", "500"])
+def test_a_dump_that_refers_to_deleted_objects_is_not_served(cluster_factory: ClusterFactory, interval_ms: str) -> None:
+    snapshots = {"odradek.cluster.snapshot.interval.ms": interval_ms, "odradek.cluster.snapshot.retention.ms": "0"}
+    cluster = cluster_factory(PROPERTIES | snapshots, size=1)
     postgres = cluster.postgres
     cluster.create_topic("t")
-
-    def append(value: bytes) -> int:
-        with cluster.connect_to_leader("t") as client:
-            return client.append("t", build_batch([(None, value)], timestamp=1))
-
-    append(b"in the store")
-    cluster.restart(1)
-    append(b"in the database")
-    backup = postgres.directory / f"{cluster.database}.dump"
-    postgres.run("pg_dump", "--format=custom", "--file", backup, postgres.url(cluster.database))
-    append(b"after the backup")
+    append(cluster, "t", "in the dump")
+    wait_for_offload(cluster)
+    [[key]] = cluster.query("SELECT object_key FROM odradek.segments")
+    path, dump = cluster.store_directory / key, postgres.directory / f"{cluster.database}.dump"
+    content = path.read_bytes()
+    postgres.run("pg_dump", "--format=custom", "--file", dump, postgres.url(cluster.database))
+    delete_topic(cluster, "t")
+    eventually(lambda: not path.exists(), timeout_s=TIMEOUT_S)
     assert cluster[1].stop() == 0
-    cluster.query("DROP SCHEMA odradek CASCADE")
-    postgres.run("pg_restore", "--dbname", postgres.url(cluster.database), backup)
+    replace_database(cluster)
+    postgres.run("pg_restore", "--dbname", postgres.url(cluster.database), dump)
+    assert_startup_fails(cluster, "the database is older")
+    assert key in run(cluster, "cluster restore", "--from-database", status=2)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content)
+    run(cluster, "cluster restore", "--from-database")
     cluster.start()
-    assert append(b"after the restore") == 2
-    with cluster.connect_to_leader("t") as client:
-        for offset, value in enumerate((b"in the store", b"in the database", b"after the restore")):
-            assert value in bytes(client.fetch_across_tiers("t", offset).records)
+    assert append(cluster, "t", "after the restore") == 1
+    assert read(cluster, "t") == [b"in the dump", b"after the restore"]

@@ -115,6 +115,7 @@ def fill(client: RawClient, broker: BrokerProcess) -> RawProducer:
 @pytest.mark.timeout(900)  # it starts more than twenty processes
 def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: BrokerFactory) -> None:
     maintenance = {"odradek.cluster.maintenance.interval.ms": "100", "odradek.cluster.object.deletion.delay.ms": "0"}
+    maintenance["odradek.cluster.snapshot.interval.ms"] = "0"  # snapshots would keep the garbage
     cluster = cluster_factory(
         {**COMMON, **maintenance, "odradek.cluster.checkpoint.interval.ms": "3600000"}, size=1, start=False
     )
@@ -155,7 +156,7 @@ def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: 
 
     def has_only_referenced_objects() -> bool:
         stems = {key.partition(".")[0] for [key] in cluster.query("SELECT object_key FROM odradek.segments")}
-        return stems == {key.partition(".")[0] for key in cluster.object_keys() if not key.startswith("cl")}
+        return stems == {key.partition(".")[0] for key in cluster.object_keys() if not key.startswith(("cl", "last"))}
 
     eventually(has_only_referenced_objects)
     assert cluster.object_keys() & tiered_keys

@@ -111,6 +111,7 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_cluster_offline_partitions", 'reason="loading"'): constant(0),
     series("odradek_cluster_clock_skewed"): constant(0),
     series("odradek_cluster_checkpoint_age_seconds"): constant(25),
+    series("odradek_cluster_snapshot_overdue_seconds"): constant(10),
     series("odradek_cluster_unknown_objects"): constant(0),
     MERGE_FAILURES: constant(0),
     PEER_LOG_START: constant(0),
@@ -311,5 +312,6 @@ CASES = (
     Case("OdradekPartitionsNotOpening", 15, {OPENING: step_change(10, 0, 4)}),
     Case("OdradekPeerRequestsFailing", 20, {series("odradek_cluster_peer_failures_total"): growing_from(10, 6)}),
     Case("OdradekStoreMaintenanceFailing", 25, {MERGE_FAILURES: growing_from(10, 1)}),
+    Case("OdradekSnapshotOverdue", 15, {series("odradek_cluster_snapshot_overdue_seconds"): step_change(10, 0, 90)}),
     Case("OdradekUnknownObjects", 15, {series("odradek_cluster_unknown_objects"): step_change(10, 0, 2)}),
 )

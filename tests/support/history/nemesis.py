@@ -35,6 +35,8 @@ PROPERTIES = {
     "odradek.cluster.checkpoint.bytes": "100000",
     "odradek.cluster.maintenance.interval.ms": "1500",
     "odradek.cluster.object.deletion.delay.ms": "2000",
+    "odradek.cluster.snapshot.interval.ms": "3000",
+    "odradek.cluster.snapshot.retention.ms": "0",
     "offsets.topic.num.partitions": "3",
     "transaction.state.log.num.partitions": "3",
     "auto.create.topics.enable": "false",

@@ -415,6 +415,12 @@ class Problem(Enum):
         "The object store rejects requests, so it or the database grows.",
         "Check that the broker may list, read, write and delete objects. The broker log has the reason.",
     )
+    SNAPSHOT_OVERDUE = ProblemType(
+        _WARNING,
+        "SnapshotOverdue",
+        "A restore from the object store would lose all changes since the latest cluster snapshot.",
+        "Find “cluster snapshot failed” in the logs of the brokers, and fix the cause.",
+    )
     UNKNOWN_OBJECTS = ProblemType(
         _WARNING,
         "UnknownObjects",

@@ -151,6 +151,7 @@ RULES = (
         14,
         "The object store operation “{label}” keeps failing",
     ),
+    Rule(_P.SNAPSHOT_OVERDUE, "snapshot_overdue_seconds", Exceeds(Window.value, 60), 4, "No recent cluster snapshot"),
     Rule(_P.UNKNOWN_OBJECTS, "unknown_objects", _is_set, 0, "The object store has objects of unknown writers"),
 )
 

@@ -36,4 +36,5 @@ async def read_cluster(components: MonitoredComponents, user: HttpUser) -> Clust
         wal_max_bytes=cluster.wal.capacity.max_bytes,
         is_wal_full=cluster.wal.capacity.is_full,
         offload_age_seconds=cluster.offloader.age_s,
+        snapshot_age_seconds=cluster.store_maintenance.snapshotter.age_s,
     )

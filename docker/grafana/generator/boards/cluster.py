@@ -39,6 +39,12 @@ _HEALTH = (
         thresholds=((1, YELLOW),),
     ),
     stat(
+        "Snapshot age",
+        "A restore from the object store would lose the changes of this period.",
+        f"min({series(f'{PREFIX}_snapshot_age_seconds')})",
+        unit="s",
+    ),
+    stat(
         "Unknown objects",
         "Objects whose writer the database does not know. They are never deleted.",
         f"max({series(f'{PREFIX}_unknown_objects')})",

@@ -1,0 +1,1 @@
+"""Cluster snapshots: copies of the database in the object store, from which a lost database is restored."""
