@@ -51,6 +51,13 @@ SUITES = {
     "cluster": Suite(
         "cluster", "against three Kafka nodes (7 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2, is_scalable=False
     ),
+    "snapshots": Suite(
+        "snapshots",
+        "cluster snapshots and restore (6 minutes, 20 GiB)",
+        "seaweedfs loadgen",
+        rounds=8,
+        is_scalable=False,
+    ),
     "soak-resources": Suite("soak", "memory and descriptor leaks under churn (30 minutes)", is_scalable=False),
     "soak-cluster": Suite("soak_cluster", "a cluster under 500 faults", "seaweedfs", is_scalable=False),
 }

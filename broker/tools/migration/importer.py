@@ -133,7 +133,7 @@ class ClusterImport:
             snapshot = _encode_metadata(source.image, logs)
             source.mark()
             await revoke_claim(context.store)
-            await complete_import(database, context.store, source.image.end_offset, snapshot)
+            await complete_import(database, source.image.end_offset, snapshot)
 
     async def _check_tiered_segments(self, context: ClusterContext, tier: RemoteTier) -> None:
         if not tier.segments:

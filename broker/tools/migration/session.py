@@ -21,12 +21,6 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.schema import SCHEMA_VERSION, require_version
-from odradek.broker.cluster.snapshots.generations import (
-    begin_generation,
-    list_generations,
-    publish_generation,
-    read_store_time,
-)
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.remote.store import ObjectStore
@@ -147,9 +141,7 @@ async def begin_import(database: ClusterDatabase, source: str) -> bool:
     return await database.metadata_connection.run(begin, timeout_s=600)
 
 
-async def complete_import(
-    database: ClusterDatabase, store: ObjectStore, metadata_end_offset: int, snapshot: bytes
-) -> None:
+async def complete_import(database: ClusterDatabase, metadata_end_offset: int, snapshot: bytes) -> None:
     """Atomically store the metadata and activate the cluster, or raise WriterFenced."""
 
     async def complete(session: asyncpg.Connection) -> None:
@@ -159,8 +151,6 @@ async def complete_import(
             query = "UPDATE odradek.cluster SET is_active = true, metadata_end_offset = $1"
             await session.execute(query, metadata_end_offset)
             await session.execute("UPDATE odradek.writers SET is_live = false WHERE writer_id = $1", database.writer.id)
-            if await read_store_time(store) or await list_generations(store):  # an exported cluster has used it
-                await publish_generation(store, await begin_generation(session, store))
 
     await database.metadata_connection.run(complete, timeout_s=600, transfer_s=600)
 

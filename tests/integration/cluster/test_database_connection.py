@@ -6,7 +6,6 @@ import asyncio
 import ssl
 import tempfile
 from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Any
 
 import asyncpg
@@ -20,7 +19,6 @@ from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
-from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
 from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.postgres import USER, Postgres
@@ -165,14 +163,12 @@ async def test_a_long_transfer_completes_between_short_calls(postgres: Postgres)
 
 
 @pytest.mark.usefixtures("slow_transfers")
-async def test_an_import_completes_despite_a_long_transfer(postgres: Postgres, tmp_path: Path) -> None:
+async def test_an_import_completes_despite_a_long_transfer(postgres: Postgres) -> None:
     writer = Writer(1, TOOL_NODE_ID, lambda _: None)
     with closing(ClusterDatabase(postgres.url(postgres.create_database()), writer)) as database:
         await ensure_schema(database.catalog_connection, "cluster", is_active=False)
         await begin_import(database, "source")
-        store = ObjectStore(tmp_path.as_uri())
-        await store.claim("cluster")
-        await complete_import(database, store, 1, b"metadata")
+        await complete_import(database, 1, b"metadata")
         assert await database.catalog_connection.fetch("SELECT is_active FROM odradek.cluster") == [(True,)]
 
 
