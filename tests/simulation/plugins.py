@@ -65,6 +65,9 @@ class Workload(Plugin):
     async def run(self) -> None:
         """Run the clients until `scenario.is_ending`, and then finish what they have begun."""
 
+    async def finish(self) -> None:
+        """Change the system after all workloads have ended, and before any of them verifies the final state."""
+
     async def verify(self) -> None:
         """Check the final state. All workloads have ended, and there are no faults."""
 

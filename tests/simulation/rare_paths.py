@@ -21,6 +21,7 @@ RARE_PATHS = (
     "write-ahead log uses the object store again",
     "replay waits for the object store",
     "offload failed",
+    "cluster snapshot failed",
     "deleted orphaned objects",
     # Disks and recovery
     "recovering segment",
@@ -54,6 +55,7 @@ REQUIRED_COUNTS = (
     "abandoned-groups: member joined",
     "liveness: served during a fault that lasted beyond its deadline",
     "peer-timeouts: silent connection",
+    "snapshots: cluster restored",
 )
 
 

@@ -126,6 +126,7 @@ class Scenario:
             await asyncio.wait(running, timeout=END_TIMEOUT_S)
             if stuck := [workload.name for task, workload in running.items() if not task.done()]:
                 raise Violation(f"{END_TIMEOUT_S:g} s after the last fault, these workloads have not finished: {stuck}")
+        await self._run_all("finish", (workload.finish() for workload in workloads))
         await self._run_all("verify", (workload.verify() for workload in workloads))
 
     def _deploy(self) -> None:

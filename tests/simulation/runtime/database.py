@@ -42,7 +42,7 @@ _SHADOW_FUNCTIONS = f"""
     ALTER DATABASE {_DATABASE} SET search_path = simulator, pg_catalog;
 """
 _SSL_REQUEST, _PROTOCOL_3 = 80_877_103, 196_608
-_READY, _ERROR = b"Z", b"E"
+_READY, _ERROR, _COPY_IN = b"Z", b"E", b"G"
 _DESCRIPTION_ENDS = (b"T", b"n", _ERROR)  # RowDescription or NoData
 
 
@@ -166,6 +166,12 @@ class Database:
         """Run SQL for a check, and return the rows as text."""
         return self._session.query(statement)
 
+    def wipe(self) -> None:
+        """Close all connections, and lose all data."""
+        for relay in list(self.relays):
+            relay.close()
+        self.query("DROP SCHEMA odradek CASCADE")
+
     def set_full(self, is_full: bool) -> None:
         """Reject or accept new WAL rows. As in a full tablespace, updates that fit into their page still succeed."""
         self.is_full = is_full
@@ -251,14 +257,14 @@ class Relay:
                 return
             if kind == b"X":
                 return self.close()
-            if kind in (b"S", b"Q", b"H"):  # Sync, Query or Flush
+            if kind in (b"S", b"Q", b"H", b"c", b"f"):  # Sync, Query, Flush, CopyDone or CopyFail
                 request = bytes(self._input[:end])
                 # Transactions lock the same rows, and a real session cannot wait for one that the simulation holds up.
                 if request[5:10] == b"BEGIN" and any(relay._is_in_transaction for relay in self._database.relays):
                     return
                 del self._input[:end]
                 end = 0
-                self._call(request, _DESCRIPTION_ENDS if kind == b"H" else (_READY,))
+                self._call(request, _DESCRIPTION_ENDS if kind == b"H" else (_READY, _COPY_IN))
 
     def _start_session(self) -> None:
         if len(self._input) < 8 or len(self._input) < int.from_bytes(self._input[:4]):
