@@ -487,23 +487,9 @@ class SharedController(Controller):
 
 
 async def load_image(database: ClusterDatabase, cluster_id: str) -> MetadataImage:
-    """Return the metadata of a cluster in which no broker runs. Blocks the event loop while it replays the log.
-
-    Args:
-        database: The cluster's database. Its writer need not be registered.
-        cluster_id: Cluster id for the image.
-
-    Raises:
-        CorruptMetadata: The snapshot or the log is damaged, or the log has a gap.
-    """
-    image = MetadataImage(cluster_id, epoch=EPOCH)
-    if (stored := await database.read_metadata_snapshot()) is not None:
-        image, _ = decode_snapshot(stored[1], SnapshotId(stored[0], EPOCH), cluster_id)
-    while batches := await database.read_metadata(image.end_offset, BATCHES_PER_READ):
-        if (update := _replay(image, batches)) is None:
-            raise CorruptMetadata(f"the metadata log has a gap after offset {image.end_offset}")
-        image = update[0]
-    return image
+    """Like `read_image`, but on the database's own connection. Its writer need not be registered."""
+    read = partial(read_image, cluster_id=cluster_id)
+    return await database.metadata_connection.run(read, timeout_s=OPERATION_TIMEOUT_S, transfer_s=OPERATION_TIMEOUT_S)
 
 
 def _find_moving_brokers(image: MetadataImage, records: Sequence[object]) -> set[int]:

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 STAGING_PREFIX: Final = ".staging-"
 """Objects are written under such a name in the root directory, then renamed."""
+OBJECT_MODE: Final = 0o660
+"""Other users must not read objects, because cluster snapshots contain credentials."""
 SYNC_INTERVAL_BYTES: Final = 16 << 20
 """Limits the dirty pages of an upload, so that no fsync takes long."""
 MAX_THREADS: Final = 16
@@ -230,7 +232,7 @@ class _StagedFile:
     def _open(self) -> BinaryIO:
         if self._file is None:
             with self._backend.open_root() as root:
-                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=root)  # noqa: TID251
+                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, OBJECT_MODE, dir_fd=root)  # noqa: TID251
             self._file = os.fdopen(descriptor, "wb")
         return self._file
 

@@ -31,8 +31,6 @@ ALTER TABLE odradek.objects
     ADD first_snapshot bigint NOT NULL DEFAULT 0,
     ADD last_snapshot bigint NOT NULL DEFAULT 0;  -- set together with unreferenced_at; 0 if there is no such snapshot
 ALTER TABLE odradek.objects ALTER first_snapshot SET DEFAULT odradek.read_logical_time();
-DROP INDEX odradek.objects_unreferenced_at_idx;
-CREATE INDEX ON odradek.objects (last_snapshot, unreferenced_at) WHERE unreferenced_at IS NOT NULL;
 
 CREATE FUNCTION odradek.set_last_snapshot() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -51,7 +49,7 @@ CREATE OR REPLACE FUNCTION odradek.list_garbage(
 BEGIN
     PERFORM odradek.begin_operation(writer, operation, confirmed);
     RETURN QUERY SELECT key FROM odradek.objects
-    WHERE last_snapshot < (SELECT coalesce(min(logical_time), odradek.read_logical_time() + 1) FROM odradek.snapshots)
+    WHERE NOT EXISTS (SELECT FROM odradek.snapshots WHERE logical_time BETWEEN first_snapshot AND last_snapshot)
       AND unreferenced_at <= now() - delay_ms * interval '1 millisecond' LIMIT max_count;
 END $$;
 

@@ -36,12 +36,18 @@ _KEY: Final = re.compile(rf"{SNAPSHOTS_PREFIX}/(\d{{1,14}})-(\d{{1,14}})", re.AS
 
 
 class Snapshot(NamedTuple):
-    """A snapshot in the store. A later one compares as greater. The logical time is close to epoch milliseconds."""
+    """A snapshot in the store. A later one compares as greater."""
 
     generation: int
     logical_time: int
     key: str
     size_bytes: int
+    modified_ms: int
+
+    @property
+    def time_ms(self) -> int:
+        """When it was taken. The logical time is too late after a clock jump, and `modified_ms` in a copied store."""
+        return min(self.logical_time, self.modified_ms)
 
     @property
     def name(self) -> str:
@@ -66,7 +72,11 @@ def encode_frame(frame: Frame, previous_checksum: int) -> tuple[bytes, int]:
 async def list_snapshots(store: ObjectStore) -> list[Snapshot]:
     """Return the snapshots in a store, oldest first, or raise RemoteStorageError."""
     matches = [(_KEY.fullmatch(info.key), info) async for info in store.list(SNAPSHOTS_PREFIX)]
-    return sorted(Snapshot(int(match[1]), int(match[2]), info.key, info.size) for match, info in matches if match)
+    return sorted(
+        Snapshot(int(match[1]), int(match[2]), info.key, info.size, info.modified_ms)
+        for match, info in matches
+        if match
+    )
 
 
 async def read_frames(store: ObjectStore, snapshot: Snapshot, on_read: Callable[[int], None]) -> AsyncIterator[Frame]:

@@ -166,6 +166,7 @@ async def delete_expired_snapshots(context: ClusterContext) -> None:
     rows = await context.database.read_snapshots(config.snapshot_retention_ms, min_count)
     if not (expired := [row["key"] for row in rows if row["is_expired"]]):
         return
+    await check_generation(store, rows[0]["generation"])
     # An upload can complete after its row has expired.
     known, oldest_time = {row["key"] for row in rows}, min(row["logical_time"] for row in rows)
     late = [s.key for s in await list_snapshots(store) if s.key not in known and s.logical_time < oldest_time]

@@ -20,7 +20,7 @@ from typing import TypeVar
 from odradek.broker.coordinator.errors import acquire_or_reject
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.coordinator.transaction import rules
-from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions
+from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions, ProducerFenced
 from odradek.broker.coordinator.transaction.records import (
     parse_key,
     parse_value,
@@ -125,7 +125,7 @@ class TransactionShard:
         self, transactional_id: str, producer: ProducerIdAndEpoch, partitions: Collection[TopicPartition]
     ) -> dict[TopicPartition, ErrorCode]:
         """Return an error code per partition. See `rules.verify_partitions` for the codes and exceptions."""
-        return rules.verify_partitions(self.transactions.get(transactional_id), producer, partitions)
+        return rules.verify_partitions(self._find_transaction(transactional_id, producer), producer, partitions)
 
     def measure_usage(self) -> Iterator[Usage]:
         """Yield parts of the estimated memory. The shard may change between two parts."""
@@ -144,6 +144,14 @@ class TransactionShard:
 
     def _is_timed_out(self, transaction: TransactionMetadata, now_ms: int) -> bool:
         return transaction.is_timed_out(now_ms) and self.timeouts_start_ms + transaction.timeout_ms < now_ms
+
+    def _find_transaction(
+        self, transactional_id: str, producer: ProducerIdAndEpoch | None
+    ) -> TransactionMetadata | None:
+        """Return the state for a producer's request, or raise ProducerFenced if a restore has retired its id."""
+        if producer is not None and 0 <= producer.producer_id < self._min_producer_id:
+            raise ProducerFenced
+        return self.transactions.get(transactional_id)
 
     def _has_pending_transition(self, transactional_id: str) -> bool:
         current = self.transactions.get(transactional_id)
@@ -180,7 +188,9 @@ class TransactionShard:
             ProducerIdNeeded: The call must be repeated with `new_producer_id`.
         """
         context = self._transition_context(transactional_id, new_producer_id)
-        updated = rules.init_producer_id(self.transactions.get(transactional_id), expected, timeout_ms, context)
+        updated = rules.init_producer_id(
+            self._find_transaction(transactional_id, expected), expected, timeout_ms, context
+        )
         if transactional_id not in self.transactions:
             size = TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id)
             acquire_or_reject(self._limits.transactional_ids, size, ErrorCode.POLICY_VIOLATION)
@@ -207,7 +217,7 @@ class TransactionShard:
             ApiError: The broker has reached its memory limit for open transactions.
             CoordinatorError: See `rules.add_partitions`.
         """
-        current = self.transactions.get(transactional_id)
+        current = self._find_transaction(transactional_id, producer)
         version = self._effective_transaction_version(client_transaction_version)
         updated = rules.add_partitions(
             current, producer, partitions, version, self._transition_context(transactional_id)
@@ -239,7 +249,7 @@ class TransactionShard:
             CoordinatorError: See `rules.end_transaction`.
             ProducerIdNeeded: The call must be repeated with `new_producer_id`.
         """
-        current = self.transactions.get(transactional_id)
+        current = self._find_transaction(transactional_id, producer)
         context = self._transition_context(transactional_id, new_producer_id)
         version = self._effective_transaction_version(client_transaction_version)
         updated = rules.end_transaction(

@@ -239,7 +239,7 @@ def producer_after_completion(prepared: TransactionMetadata) -> ProducerIdAndEpo
 
 
 def retire_producer_ids(current: TransactionMetadata, min_producer_id: int) -> TransactionMetadata:
-    """Exhaust the epoch of a producer id below the minimum. Its producer is fenced, and the next gets a new id."""
+    """Exhaust the epoch of a producer id below the minimum, so that the next producer gets a new id."""
     if current.producer_id >= min_producer_id:
         return current
     return current._replace(

@@ -7,35 +7,28 @@ import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.snapshots.format import Snapshot, list_snapshots
-from odradek.broker.metadata.errors import MetadataError
-from odradek.broker.tools.cli.broker_options import add_broker_options, resolve_broker_config
-from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.broker_options import add_broker_options
+from odradek.broker.tools.cli.migration import EXIT_CANNOT_MIGRATE, resolve_cluster_config, translate_errors
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
-from odradek.broker.tools.migration.restorer import DatabaseRestore, read_cluster_id
-from odradek.broker.tools.migration.session import MigrationError, connect
-from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
-from odradek.storage.errors import StorageError
 
 EXIT_OBJECTS_MISSING = 1
-EXIT_CANNOT_RESTORE = 2
 DESCRIPTIONS = {
     "snapshots": "List the cluster snapshots in the object store, oldest first. Pass the config of a broker. The "
     "database is not needed.",
     "restore": "Fill an empty database from a cluster snapshot in the object store. Changes after the snapshot are "
     "lost, and ALL BROKERS THAT USE THE STORE WITH ANOTHER DATABASE STOP. Pass the config of a broker, with the URL of "
     "the empty database. If the command is interrupted, run it again. Exit status: 0 on success, "
-    f"{EXIT_OBJECTS_MISSING} if it has succeeded although objects are missing, otherwise {EXIT_CANNOT_RESTORE}.",
+    f"{EXIT_OBJECTS_MISSING} if it has succeeded although objects are missing, otherwise {EXIT_CANNOT_MIGRATE}.",
 }
 
 
 def run(action: str, arguments: Sequence[str]) -> int:
     """Run one of the actions in DESCRIPTIONS and return the exit status. Raise CommandError if it fails."""
-    parser = CommandParser(f"cluster {action}", DESCRIPTIONS[action], usage_error_status=EXIT_CANNOT_RESTORE)
+    parser = CommandParser(f"cluster {action}", DESCRIPTIONS[action], usage_error_status=EXIT_CANNOT_MIGRATE)
     add_broker_options(parser)
     if action == "restore":
         source = parser.add_mutually_exclusive_group()
@@ -51,18 +44,16 @@ def run(action: str, arguments: Sequence[str]) -> int:
         )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     options = parser.parse_args(arguments)
-    resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_RESTORE, print_warnings=False)
-    if not resolver.is_clustered:
-        parser.error("the config must set odradek.cluster.postgres.url and odradek.object.store.url")
-    try:
+    resolver = resolve_cluster_config(parser, options)
+    with translate_errors():
         return asyncio.run((_restore if action == "restore" else _list)(resolver, options))
-    except (DatabaseUnavailable, StorageError) as error:
-        raise CommandError(f"{error}; fix the cause and run the command again", status=EXIT_CANNOT_RESTORE) from error
-    except (MigrationError, ClusterError, MetadataError, InvalidConfig) as error:
-        raise CommandError(str(error), status=EXIT_CANNOT_RESTORE) from error
 
 
 async def _list(resolver: ConfigResolver, options: argparse.Namespace) -> int:
+    # Imported here, because asyncpg is optional.
+    from odradek.broker.tools.migration.restorer import read_cluster_id
+    from odradek.broker.tools.migration.session import connect
+
     async with connect(resolver) as context:
         await read_cluster_id(context.store)
         snapshots = await list_snapshots(context.store)
@@ -76,6 +67,9 @@ async def _list(resolver: ConfigResolver, options: argparse.Namespace) -> int:
 
 
 async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int:
+    from odradek.broker.tools.migration.restorer import DatabaseRestore
+    from odradek.broker.tools.migration.session import connect
+
     async with connect(resolver) as context:
         snapshot, image, missing_count = await DatabaseRestore(
             context,
@@ -99,4 +93,4 @@ async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int
 
 
 def _format_time(snapshot: Snapshot) -> str:
-    return f"{datetime.fromtimestamp(snapshot.logical_time // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return f"{datetime.fromtimestamp(snapshot.time_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"

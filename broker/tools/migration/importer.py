@@ -21,6 +21,13 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH
 from odradek.broker.cluster.database import OffloadedState
 from odradek.broker.cluster.schema import ensure_schema
+from odradek.broker.cluster.snapshots.format import SNAPSHOTS_PREFIX
+from odradek.broker.cluster.snapshots.generations import (
+    GENERATIONS_PREFIX,
+    LAST_DELETION_KEY,
+    list_generations,
+    read_store_time,
+)
 from odradek.broker.cluster.startup import claim_store
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.metadata.features import METADATA_VERSION
@@ -103,6 +110,9 @@ class ClusterImport:
                 raise MigrationError(f"{context.store.url} belongs to cluster {owner}, not to {cluster_id}")
             await ensure_schema(context.database.metadata_connection, cluster_id, is_active=False)
             cluster = await read_cluster(context.database)
+            has_history = bool(
+                owner and (await read_store_time(context.store) or await list_generations(context.store))
+            )
         is_resumed = source.is_marked and cluster.import_source == source.fingerprint
         if cluster.cluster_id != cluster_id or ((cluster.is_active or cluster.has_metadata) and not is_resumed):
             raise MigrationError(
@@ -112,6 +122,11 @@ class ClusterImport:
             raise MigrationError(
                 "the directories have been imported into another database, or have changed since; to import them "
                 f"anyway, remove {' and '.join(source.marker_paths)}"
+            )
+        if has_history and not cluster.has_metadata:
+            raise MigrationError(
+                f"{context.store.url} has been used with another database; choose a new prefix or, if that cluster "
+                f"will never run again, delete {SNAPSHOTS_PREFIX}/, {GENERATIONS_PREFIX}/ and {LAST_DELETION_KEY}"
             )
         return not cluster.has_metadata
 

@@ -6,7 +6,7 @@ All changes are one transaction, so an interrupted restore leaves the database a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -16,12 +16,18 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH, read_image
 from odradek.broker.cluster.schema import SCHEMA_VERSION, list_tables, lock_schema, migrate, read_version
 from odradek.broker.cluster.snapshots.format import END, Frame, Snapshot, list_snapshots, read_frames
-from odradek.broker.cluster.snapshots.generations import begin_generation, list_generations, publish_generation
+from odradek.broker.cluster.snapshots.generations import (
+    begin_generation,
+    list_generations,
+    publish_generation,
+    read_store_time,
+)
 from odradek.broker.cluster.writer import parse_object_key
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.remote.store import ObjectStore
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.tools.migration.session import POSTGRES_URL_KEY, TOOL_NODE_ID, MigrationError
 from odradek.broker.tools.tiered.inventory import DAMAGE, Progress
 from odradek.storage.remote.layout import CLUSTER_KEY, decode_document
@@ -33,6 +39,10 @@ PRODUCER_ID_GAP: Final = 10**12
 METADATA_OFFSET_GAP: Final = 10**9
 
 TIMEOUT_S: Final = 4 * 3600.0
+PROGRESS_TIMEOUT_S: Final = 900.0
+"""The longest time without a download or a listing. It includes the waits for locks, and the joins of large tables."""
+MIN_BROKER_VERSION: Final = 4
+"""Brokers with an earlier schema version would not fence the producers of the lost history."""
 KEYS_PER_INSERT: Final = 10_000
 
 _BEGIN: Final = "BEGIN; SET LOCAL lock_timeout = '10min'; SET LOCAL idle_in_transaction_session_timeout = '5min'"
@@ -107,32 +117,41 @@ class DatabaseRestore:
             connection.close()  # rolls back after a failure
 
     async def _restore(self, session: asyncpg.Connection) -> RestoreSummary:
+        async with timeout(PROGRESS_TIMEOUT_S) as scope:
+            return await self._run_steps(session, lambda: scope.reschedule(loop_time_s() + PROGRESS_TIMEOUT_S))
+
+    async def _run_steps(self, session: asyncpg.Connection, extend_deadline: Callable[[], None]) -> RestoreSummary:
         store, snapshot = self.context.store, None
-        cluster_id = await read_cluster_id(store)
+        cluster_id, store_time = await read_cluster_id(store), await read_store_time(store)
         await session.execute(_BEGIN)
         await lock_schema(session)
         if self.keeps_database:
             await _check_stopped(session, cluster_id)
         else:
             await _check_empty(session)
-            snapshot = await self._load_chosen_snapshot(session, cluster_id)
+            snapshot = await self._load_chosen_snapshot(session, cluster_id, extend_deadline)
         await migrate(session, cluster_id)
         await session.execute("SELECT odradek.fence_writer(writer_id, NULL) FROM odradek.writers WHERE is_live")
-        missing_count = await self._compare_objects(session)
+        missing_count = await self._compare_objects(session, extend_deadline)
         image = await self._rewrite_metadata(session, cluster_id)
         generation = await begin_generation(session, store)
         if snapshot is not None:
             await session.execute("UPDATE odradek.snapshots SET is_complete = true WHERE key = $1", snapshot.key)
+            await _check_retained(store, snapshot, "choose a later one")
+        elif not self.is_dry_run and await read_store_time(store) != store_time:
+            raise MigrationError(f"brokers of another database are changing {store.url}; stop them first")
         if not self.is_dry_run:
             await store.claim(cluster_id, is_shared=True)
             await publish_generation(store, generation)
-            # `delete_expired_snapshots` explains the order.
-            if snapshot is not None and snapshot not in await list_snapshots(store):
-                raise MigrationError(f"snapshot {snapshot.name} has expired during the restore; choose a later one")
+            if snapshot is not None:  # `delete_expired_snapshots` explains why this is checked again
+                advice = "all brokers stop, so choose a later one, or return to the old database with --from-database"
+                await _check_retained(store, snapshot, advice)
         await session.execute("ROLLBACK" if self.is_dry_run else "COMMIT")
         return RestoreSummary(snapshot, image, missing_count)
 
-    async def _load_chosen_snapshot(self, session: asyncpg.Connection, cluster_id: str) -> Snapshot:
+    async def _load_chosen_snapshot(
+        self, session: asyncpg.Connection, cluster_id: str, extend_deadline: Callable[[], None]
+    ) -> Snapshot:
         store = self.context.store
         snapshots = await list_snapshots(store)
         if not snapshots:
@@ -142,14 +161,19 @@ class DatabaseRestore:
             raise MigrationError(f"there is no snapshot {self.snapshot_name}; see `odradek cluster snapshots`")
         try:
             with self.progress("loading the snapshot", snapshot.size_bytes) as counter:
-                await _load_tables(session, read_frames(store, snapshot, counter.advance), cluster_id)
+
+                def on_read(size: int) -> None:
+                    counter.advance(size)
+                    extend_deadline()
+
+                await _load_tables(session, read_frames(store, snapshot, on_read), cluster_id)
         except DAMAGE as error:
             previous = max((each for each in snapshots if each < snapshot), default=None)
             advice = f"restore the previous one with --snapshot {previous.name}" if previous else "it is the oldest one"
             raise MigrationError(f"snapshot {snapshot.name} is damaged: {error}; {advice}") from None
         return snapshot
 
-    async def _compare_objects(self, session: asyncpg.Connection) -> int:
+    async def _compare_objects(self, session: asyncpg.Connection, extend_deadline: Callable[[], None]) -> int:
         """Return the number of missing objects. Register those of the lost history, so that they become garbage."""
         await session.execute("CREATE UNLOGGED TABLE odradek.listed_objects (key text, size bigint, writer_id bigint)")
         insert = "INSERT INTO odradek.listed_objects SELECT * FROM unnest($1::odradek.listed_objects[])"
@@ -162,6 +186,7 @@ class DatabaseRestore:
                 if len(rows) == KEYS_PER_INSERT:
                     await session.execute(insert, rows)
                     counter.advance(len(rows))
+                    extend_deadline()
                     rows.clear()
             await session.execute(insert, rows)
         await session.execute(f"ANALYZE {await _join_tables(session)}")
@@ -194,10 +219,17 @@ class DatabaseRestore:
         )
         await session.execute("DELETE FROM odradek.metadata_log; DELETE FROM odradek.metadata_snapshots")
         await session.execute("INSERT INTO odradek.metadata_snapshots VALUES ($1, $2)", end_offset, data)
-        query = "UPDATE odradek.cluster SET metadata_end_offset = $1, ownership_offset = $1, min_producer_id = $2"
-        await session.execute(query, end_offset, producer_id)
-        await session.execute("UPDATE odradek.cluster SET is_active = true")
+        query = """
+            UPDATE odradek.cluster SET is_active = true, metadata_end_offset = $1, ownership_offset = $1,
+                min_producer_id = $2, schema_version = greatest(schema_version, $3)
+        """
+        await session.execute(query, end_offset, producer_id, MIN_BROKER_VERSION)
         return image
+
+
+async def _check_retained(store: ObjectStore, snapshot: Snapshot, advice: str) -> None:
+    if all(each.key != snapshot.key for each in await list_snapshots(store)):
+        raise MigrationError(f"snapshot {snapshot.name} has expired during the restore; {advice}")
 
 
 async def _check_empty(session: asyncpg.Connection) -> None:

@@ -112,7 +112,9 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
     epochs.append(cluster.partitions("kept")[0].leader_epoch)
     with cluster.connect_routing() as producer.client:
         assert offsets.fetch_committed(producer.client, "group", "kept")[0] == 1
-        assert producer.finish(commit=True) == ErrorCode.PRODUCER_FENCED
+        for epoch in (producer.epoch, 32_765, 32_766):
+            producer.epoch = epoch
+            assert producer.finish(commit=True) == ErrorCode.PRODUCER_FENCED
         assert RawProducer(producer.client, "id").init().producer_id > producer.producer_id + 1_000
     eventually(lambda: cluster.query("SELECT 1 FROM odradek.objects WHERE last_snapshot > 0"), timeout_s=TIMEOUT_S)
     wait_for_snapshot(cluster)

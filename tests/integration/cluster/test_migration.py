@@ -228,6 +228,10 @@ def test_unfit_input_is_rejected_and_a_tiered_topic_stays_tiered(
     assert_fails(migrate("import", node, cluster), "CRC")
     segment.write_bytes(content)
     assert_fails(migrate("import", node, other), "cluster.json is missing")
+    (snapshot := cluster.store_directory / "snapshots/0-1").parent.mkdir()
+    snapshot.touch()
+    assert_fails(migrate("import", node, cluster), "has been used with another database")
+    snapshot.unlink()
     assert "2 topics, 2 partitions" in migrate("import", node, cluster).stdout
     assert "already been imported" in migrate("import", node, cluster).stderr
     assert_fails(migrate("import", node, other), "another database")
