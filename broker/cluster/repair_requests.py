@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,6 +19,8 @@ from odradek.storage.remote.metadata import TopicIdPartition
 logger: Final = logging.getLogger(__name__)
 
 MIN_INTERVAL_S: Final = 0.25
+PROBE_KEY: Final = "probes/repair"
+"""Written before requests are handled, which shows the command that it uses the brokers' store and not a copy."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +46,10 @@ class RepairRequestHandler:
         while True:
             await is_due.wait()
             is_due.clear()
-            for request_id, topic_id, index, damaged_ids in await database.list_repair_requests():
+            if requests := await database.list_repair_requests():
+                with suppress(RemoteStorageError):  # the command reports the missing object
+                    await self.context.store.put(PROBE_KEY, b"\n")
+            for request_id, topic_id, index, damaged_ids in requests:
                 topic = self.context.image().topics_by_id.get(topic_id)
                 if topic is None or await self._handle(TopicIdPartition(topic_id, topic.name, index), set(damaged_ids)):
                     await database.delete_repair_request(request_id)

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 import pytest
 
 from odradek.broker.cluster.catalog import packs
 from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.controller import load_image
+from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.migration.repairer import ClusterRepairer
-from odradek.broker.tools.migration.session import connect, load_cluster
+from odradek.broker.tools.migration.session import MigrationError, connect
 from odradek.broker.tools.migration.verifier import ClusterVerifier, select_partitions
+from odradek.broker.tools.repair.plan import Change
 from odradek.config.loader import load_config
 from odradek.storage.errors import RemoteStorageError
-from tests.simulation.client import COORDINATOR_ERRORS, GROUP, Client, check_error
+from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Client, check_error
 from tests.simulation.runner import Result
 from tests.simulation.runtime.store import STORE_HOST, StoreBackend
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
@@ -34,17 +39,18 @@ PROPERTIES = {
     "odradek.cluster.checkpoint.interval.ms": "3600000",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "0",
-    "odradek.cluster.snapshot.interval.ms": "0",
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
 }
 
 
 class Operator:
-    """Uses a cluster of one broker, damages its objects and runs the commands."""
+    """Uses a cluster, damages its objects and runs the commands."""
 
-    def __init__(self, simulation: Simulation) -> None:
-        simulation.create_cluster(PROPERTIES, size=1)
+    def __init__(self, simulation: Simulation, *, size: int = 1, snapshot_interval_ms: int = 0) -> None:
+        snapshots = {"odradek.cluster.snapshot.interval.ms": str(snapshot_interval_ms)}
+        simulation.create_cluster(PROPERTIES | snapshots, size=size)
+        self.changes: list[Change] = []
         self.simulation, self.node, self.objects = simulation, simulation.nodes[0], simulation.store.objects
         self.client = Client(simulation, "client")
 
@@ -53,8 +59,16 @@ class Operator:
         await self.client.create_topic("t", 2)
         return self
 
+    def kill(self) -> None:
+        for node in self.simulation.nodes:
+            node.process.kill()
+
+    def lose(self, value: str) -> None:
+        for key in [key for key, (data, _) in self.objects.items() if f"<{value}>".encode() in data]:
+            del self.objects[key]
+
     async def restart(self) -> None:
-        self.node.process.kill()
+        self.kill()
         await self.simulation.start_nodes()
         await asyncio.sleep(1)
 
@@ -62,8 +76,10 @@ class Operator:
         record = Record(f"<{value}>".encode(), timestamp=self.simulation.now_ms())
         return await (producer or Producer(self.client, is_idempotent=False)).send(("t", index), [record])
 
-    def create_producers(self, *names: str) -> list[TransactionalProducer]:
-        return [TransactionalProducer(self.client, TransactionalId(n), version=1, timeout_ms=900_000) for n in names]
+    def create_producers(self, *names: str, version: int = 1) -> list[TransactionalProducer]:
+        return [
+            TransactionalProducer(self.client, TransactionalId(n), version=version, timeout_ms=900_000) for n in names
+        ]
 
     async def read(self, index: int = 0) -> str:
         records = await asyncio.wait_for(read_log(self.client, ("t", index), is_committed=True), 15)
@@ -71,7 +87,8 @@ class Operator:
 
     async def offload(self) -> str:
         """Return the new pack."""
-        self.node.loop.call_soon_threadsafe(self.node.broker._mode.offloader.request)
+        for node in self.simulation.nodes:
+            node.loop.call_soon_threadsafe(node.broker._mode.offloader.request)
         await asyncio.sleep(1)
         return self.newest("packs")
 
@@ -85,7 +102,7 @@ class Operator:
             async with connect(
                 load_config(None, {}, list(map("=".join, self.node.properties.items()))).resolver
             ) as context:
-                image = await load_cluster(context)
+                image = await load_image(context.database, "")
                 yield replace(context, image=lambda: image)
 
     async def verify(self, *, download: bool = False) -> list[str]:
@@ -94,10 +111,9 @@ class Operator:
             return list(map(str, await verifier.verify(select_partitions(context.image(), ()))))
 
     async def repair(self, *, execute: bool = True) -> list[tuple[object, ...]]:
-        changes = []
+        changes = self.changes = []
         async with self.connect() as context:
-            repairer = ClusterRepairer(context, context.image().cluster_id, ProgressBar, changes.extend, execute)
-            await repairer.run(select_partitions(context.image(), ()))
+            await ClusterRepairer(context, ProgressBar, changes.extend, execute).run(())
         assert bool(await self.verify(download=True)) != execute, changes
         return [(each.kind, each.path, *(each.offsets or ())) for each in changes if each.kind != "rebuilt"]
 
@@ -108,9 +124,8 @@ def test_lost_wal_objects_cost_only_their_records(simulate: Callable[..., Result
         operator = await Operator(simulation).start()
         for value in ("a", "lost", "b", "lost"):
             await asyncio.gather(operator.send(value), operator.send(value, index=1))
-        for key in [key for key, (data, _) in operator.objects.items() if b"<lost>" in data]:
-            del operator.objects[key]
-        operator.node.process.kill()
+        operator.lose("lost")
+        operator.kill()
         if is_online:
             await simulation.start_nodes()
             await asyncio.sleep(35)  # the broker's next attempt is not due in time
@@ -238,5 +253,122 @@ def test_maintenance_and_outages_are_not_damage(simulate: Callable[..., Result])
                 begin_outage()
                 with pytest.raises(RemoteStorageError):
                     await ClusterVerifier(context, ProgressBar, False).verify(select_partitions(context.image(), ()))
+
+    simulate(scenario)
+
+
+def test_the_transaction_log_decides_markers_that_the_wal_has_lost(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        operator = await Operator(simulation).start()
+        [producer] = operator.create_producers("id", version=2)
+        await producer.init()
+        for value, version in (("a", 2), ("aborted", 2), ("b", 2), ("aborted", 1), ("undecidable", 2)):
+            await operator.send(value, producer)
+            producer.version = version  # the last two transactions share an epoch
+            await producer.end(is_commit=value != "aborted")
+            del operator.objects[operator.newest("wal")]
+        await operator.restart()
+        assert [change[2:] for change in await operator.repair() if change[0] == "aborted"] == [(2,), (6,), (8,)]
+        assert await operator.read() == "a b"
+
+    simulate(scenario)
+
+
+def test_hanging_transactions_are_listed_until_they_are_aborted(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        operator = await Operator(simulation, size=2).start()
+        offloaded, recent, ended, known = producers = operator.create_producers("offloaded", "recent", "ended", "known")
+        await operator.send("a")
+        for producer in producers:
+            await producer.init()
+        for producer, value in ((offloaded, "hanging"), (ended, "b")):
+            await operator.send(value, producer)
+        await ended.end(is_commit=True)
+        topics = [{"name": "t", "partitions": [{"partition_index": 0, "committed_offset": 7}]}]
+        await offloaded.send_offsets({"group_id": "group", "topics": topics}, ())
+        with mock.patch.object(Producer, "enqueue"):
+            await recent.enqueue(("t", 1), [])  # only adds the partition
+        await operator.offload()
+        await operator.send("hanging", recent, index=1)
+        await operator.send("c", known)
+        for key, (data, _) in list(operator.objects.items()):
+            simulation.store.write(key, data.replace(b"recent", b"RECENT"))
+        operator.kill()
+        hanging = [("unrepaired", name) for name in ("__consumer_offsets-0", "t-0", "t-1")]
+        assert not set(hanging) & set(await operator.repair(execute=False)), "a leader could have the records"
+        assert (await operator.repair())[-3:] == hanging
+        await simulation.start_nodes()
+        assert await operator.repair() == hanging
+
+        async def abort(topic: str, index: int, offset: int) -> None:
+            """Send the requests of `kafka-transactions.sh abort`."""
+            leader, topics = (
+                await operator.client.leader((topic, index)),
+                [{"name": topic, "partition_indexes": [index]}],
+            )
+            [row] = (await leader.request("describe_producers", 0, topics=topics)).topics[0].partitions
+            check_error(row.error_code, LEADER_ERRORS, "DescribeProducers")
+            [state] = [each for each in row.active_producers if each.current_txn_start_offset == offset]
+            marker = {name: getattr(state, name) for name in ("producer_id", "producer_epoch", "coordinator_epoch")}
+            await leader.request("write_txn_markers", 1, markers=[{**marker, "topics": topics}])
+
+        for change in operator.changes:
+            [(topic, *numbers)] = re.findall(r"--topic (.+) --partition (.+) --start-offset (.+)`", change.description)
+            await operator.client.retry(partial(abort, topic, *map(int, numbers)), timeout_s=30)
+        assert await operator.repair() == []
+        await known.end(is_commit=True)
+        await operator.send("d", index=1)
+        assert (await operator.read(), await operator.read(1)) == ("a b c", "d")
+
+    simulate(scenario)
+
+
+def test_a_repair_of_several_brokers_can_be_interrupted(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        operator, commit = await Operator(simulation, size=3).start(), ClusterDatabase.repair_partition
+        for number, value in enumerate(("a", "lost", "b", "lost", "c")):
+            await asyncio.gather(operator.send(value), operator.send(value, index=1))
+            if number < 2:
+                await operator.offload()
+        operator.lose("lost")
+        await operator.restart()
+
+        async def commit_and_exit(*arguments: object) -> None:
+            await commit(*arguments)
+            raise InterruptedError
+
+        for replacement in (mock.Mock(side_effect=InterruptedError), commit_and_exit, commit_and_exit):
+            with mock.patch.object(ClusterDatabase, "repair_partition", replacement), pytest.raises(InterruptedError):
+                await operator.repair()
+            assert [list(each.offsets) for each in operator.changes if each.kind == "lost"] == [[1], [3]]
+        assert await operator.repair() == []
+        assert not simulation.database.query("SELECT 1 FROM odradek.writers WHERE is_live AND node_id < 0")
+        assert await operator.read() == await operator.read(1) == "a b c"
+        assert await operator.send("d") == await operator.send("d", index=1) == 5
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_an_outdated_copy_of_the_store_is_refused(simulate: Callable[..., Result], is_online: bool) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        operator = await Operator(simulation, snapshot_interval_ms=0 if is_online else 5000).start()
+        copy, request = dict(operator.objects), StoreBackend.request
+        await operator.send("a")
+        await operator.offload()
+        await operator.restart()
+        await asyncio.sleep(20)
+        if not is_online:
+            operator.kill()
+
+        async def request_copy(backend: StoreBackend, apply: Callable[[], object], **options: bool) -> object:
+            if backend._host != CLIENTS_HOST:
+                return await request(backend, apply, **options)
+            with mock.patch.object(simulation.store, "objects", copy):
+                return apply()
+
+        with mock.patch.object(StoreBackend, "request", request_copy), pytest.raises(MigrationError, match="copy"):
+            await operator.repair()
+        assert not await operator.verify()
 
     simulate(scenario)

@@ -53,8 +53,8 @@ async def check_database_is_current(context: ClusterContext, generation: int) ->
     database = context.database
     await check_generation(context.store, generation)
     store_time = await read_store_time(context.store, generation)  # first, because running brokers advance both times
-    [[database_time]] = await database.read_durably(database.metadata_connection, "SELECT odradek.read_logical_time()")
-    if database_time < store_time:
+    [row] = await database.read_durably(database.metadata_connection, "SELECT * FROM odradek.cluster")
+    if row.get("logical_time", 0) < store_time:  # `odradek cluster verify` accepts a schema without this column
         raise ClusterError(
             f"the database is older than {context.store.url}, as after restoring a backup, and may refer to deleted "
             "objects; run `odradek cluster restore` on an empty database to restore the latest snapshot, or "

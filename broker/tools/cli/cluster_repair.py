@@ -6,6 +6,7 @@ import asyncio
 from argparse import Namespace
 from collections.abc import Sequence
 
+from odradek.broker.cluster.errors import ClusterError
 from odradek.broker.tools.cli.broker_options import add_broker_options
 from odradek.broker.tools.cli.migration import EXIT_CANNOT_MIGRATE, resolve_cluster_config, translate_errors
 from odradek.broker.tools.cli.options import CommandParser
@@ -45,12 +46,19 @@ def run(action: str, arguments: Sequence[str]) -> int:
 
 async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
     # Imported here, because asyncpg is optional.
+    from odradek.broker.cluster.controller import load_image
     from odradek.broker.cluster.schema import FIRST_VERSION
-    from odradek.broker.tools.migration.session import connect, load_cluster
+    from odradek.broker.cluster.snapshots.generations import check_database_is_current
+    from odradek.broker.tools.migration.session import connect, read_complete_cluster
     from odradek.broker.tools.migration.verifier import ClusterVerifier, select_partitions
 
     async with connect(resolver) as context:
-        partitions = select_partitions(await load_cluster(context, FIRST_VERSION), options.topic)
+        cluster, mismatch = await read_complete_cluster(context, FIRST_VERSION), ""
+        try:
+            await check_database_is_current(context, cluster.generation)
+        except ClusterError as error:
+            mismatch = str(error)
+        partitions = select_partitions(await load_image(context.database, cluster.cluster_id), options.topic)
         verifier = ClusterVerifier(context, ProgressBar, options.download)
         findings = [each for found in (await verifier.verify(partitions)).values() for each in found]
     for partition, kind, description, offsets, _ in findings:
@@ -60,18 +68,23 @@ async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
         else:
             print_changes([Change("error", str(partition), f"{description} [{kind}]", None, offsets)], as_json=False)
     stats = {"partitions": len(partitions), "segments": verifier.segment_count, "bytes": verifier.size_bytes}
+    error_count = len(findings) + bool(mismatch)
     if options.json:
-        print_json({"type": "summary", **stats, "errors": len(findings)})
+        if mismatch:
+            print_json({"type": "error", "kind": "outdated", "path": "database", "what": mismatch})
+        print_json({"type": "summary", **stats, "errors": error_count})
     else:
         hint = "; put the objects back, or run `odradek cluster repair`" if findings else ""
-        print_lines([f"{', '.join(f'{count} {name}' for name, count in stats.items())}: {len(findings)} errors{hint}"])
-    return EXIT_ERRORS_FOUND if findings else 0
+        if mismatch:
+            print_lines([f"error: database: {mismatch} [outdated]"])
+            hint = "; use the current database, or restore it from the object store with `odradek cluster restore`"
+        print_lines([f"{', '.join(f'{count} {name}' for name, count in stats.items())}: {error_count} errors{hint}"])
+    return EXIT_ERRORS_FOUND if error_count else 0
 
 
 async def _repair(resolver: ConfigResolver, options: Namespace) -> int:
     from odradek.broker.tools.migration.repairer import ClusterRepairer
-    from odradek.broker.tools.migration.session import connect, load_cluster
-    from odradek.broker.tools.migration.verifier import select_partitions
+    from odradek.broker.tools.migration.session import connect
 
     changes: list[Change] = []
 
@@ -80,7 +93,5 @@ async def _repair(resolver: ConfigResolver, options: Namespace) -> int:
         print_changes(lines, as_json=options.json)
 
     async with connect(resolver) as context:
-        image = await load_cluster(context)
-        repairer = ClusterRepairer(context, image.cluster_id, ProgressBar, report, options.execute)
-        await repairer.run(select_partitions(image, options.topic))
+        await ClusterRepairer(context, ProgressBar, report, options.execute).run(options.topic)
     return print_summary(changes, is_executed=options.execute, as_json=options.json)

@@ -34,11 +34,13 @@ from odradek.broker.tools.migration.partition_repair import PartitionRepair
 from odradek.broker.tools.migration.session import (
     MigrationError,
     MigrationSummary,
+    check_store_is_current,
     connect,
     deactivate,
-    read_complete_cluster,
+    read_current_cluster,
     single_node_config,
 )
+from odradek.broker.tools.migration.transaction_log import TransactionLogReader
 from odradek.broker.tools.migration.verifier import ClusterVerifier, check_rows
 from odradek.broker.tools.repair.plan import Change
 from odradek.broker.tools.tiered.directories import TargetDirs
@@ -103,10 +105,12 @@ class ClusterExport:
 
     async def _export(self) -> MigrationSummary:
         async with connect(self._resolver) as context:
-            database, cluster = context.database, await read_complete_cluster(context)
+            database, cluster = context.database, await read_current_cluster(context)
             await deactivate(database)
             self._notify("the cluster is inactive; `odradek cluster activate` lets brokers join it again")
             image = await load_image(database, cluster.cluster_id)
+            context = replace(context, image=lambda: image)
+            transaction_log = TransactionLogReader(context, self._progress)
             self._dirs.begin(cluster.cluster_id)
             partitions = self._place_partitions(image)
             [row] = await database.catalog_connection.fetch(
@@ -118,9 +122,11 @@ class ClusterExport:
                     stored = dict.fromkeys(ids, StoredPartition(0, 0, None, (), []))
                     stored |= await database.read_partitions(ids)
                     for key in await self._write_logs(context, image, stored, counter):
-                        repaired = await self._repair(replace(context, image=lambda: image), key, stored[key])
+                        repaired = await self._repair(context, key, stored[key], transaction_log)
+                        transaction_log.repaired[key] = repaired
                         if failures := await self._write_logs(context, image, {key: repaired}, counter):
                             raise MigrationError(f"cannot export {key}: {failures[key]}")
+            self._changes += await transaction_log.find_hanging()
             for log_dir in self._dirs.log_dirs:
                 for name in CHECKPOINT_FILES:
                     write_offsets(self._fs, os.path.join(log_dir.path, name), self._checkpoints[log_dir.path, name])
@@ -197,8 +203,15 @@ class ClusterExport:
                 self._fs.unlink(os.path.join(logs[key].path, entry.name))
         return failures
 
-    async def _repair(self, context: ClusterContext, key: TopicIdPartition, stored: StoredPartition) -> StoredPartition:
+    async def _repair(
+        self,
+        context: ClusterContext,
+        key: TopicIdPartition,
+        stored: StoredPartition,
+        transaction_log: TransactionLogReader,
+    ) -> StoredPartition:
         """Return the rows of a repaired partition. The cluster later deletes the new objects as orphans."""
+        await check_store_is_current(context)
         findings = (await ClusterVerifier(context, self._progress, download=True).verify([key])).get(key, [])
         if unfit := [each for each in findings if each.kind == "database"]:
             self._changes.append(Change("unrepaired", str(key), f"{unfit[0].description}; exported without records"))
@@ -207,7 +220,7 @@ class ClusterExport:
         await context.store.claim(context.image().cluster_id, is_shared=True)
         with TemporaryFile() as file:
             repair = PartitionRepair(context, key, stored, file)
-            await repair.plan(findings, self._progress)
+            await repair.plan(findings, transaction_log, self._progress)
             self._changes += repair.changes
             return (await repair.upload())[1]
 

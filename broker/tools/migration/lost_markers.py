@@ -4,8 +4,8 @@ Without its marker, a transaction would stay open, or take the outcome of its pr
 
 - Below the offloaded offset, the catalog and the read indexes list the aborted transactions, and the offloaded state
   lists the open ones. All others were committed, so their markers can be written again.
-- Nothing records the outcomes in a write-ahead log (WAL). As on a single node, a transaction that is open at a gap is
-  aborted.
+- A write-ahead log (WAL) has no such lists. A transaction that is open at a gap is aborted, unless the transaction log
+  proves that it was committed.
 """
 
 from __future__ import annotations
@@ -14,11 +14,17 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from odradek.broker.coordinator.transaction.state import (
+    IDLE_STATES,
+    TRANSACTION_VERSION_2,
+    TransactionMetadata,
+    TransactionState,
+)
 from odradek.broker.tools.migration.salvage import Batch
 from odradek.protocol.records.batch import BatchHeader, parse_header
 from odradek.protocol.records.control import build_marker, parse_marker
 from odradek.storage.log.cluster_state import StoredState
-from odradek.storage.producers.state import ProducerStateManager
+from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import TopicPartition
 
@@ -118,13 +124,48 @@ def _build_marker(header: BatchHeader, *, is_abort: bool) -> bytearray:
     )
 
 
+class TransactionOutcomes:
+    """Receives the records of `__transaction_state` in any order.
+
+    Those records have no offsets, so they identify a transaction only if its commit has ended the producer epoch
+    (KIP-890). A producer could have aborted another one in that epoch with the older protocol. Compaction has not
+    removed such an abort if the record that began the epoch is still there.
+
+    Attributes:
+        producer_ids: All producer ids in the records.
+    """
+
+    def __init__(self) -> None:
+        self.producer_ids: set[int] = set()
+        # Bit sets of epochs by producer id, because the log can have millions of transactions.
+        self._begun, self._aborted, self._committed = (defaultdict[int, int](int) for _ in range(3))
+
+    def add(self, transaction: TransactionMetadata) -> None:
+        """Apply a record."""
+        producer_id, state, bit = transaction.producer_id, transaction.state, 1 << max(transaction.producer_epoch, 0)
+        bumps_epoch = transaction.client_transaction_version >= TRANSACTION_VERSION_2
+        self.producer_ids.add(producer_id)
+        if state is TransactionState.EMPTY or (state in IDLE_STATES and bumps_epoch):
+            self._begun[producer_id] |= bit
+        elif state is TransactionState.PREPARE_ABORT and not bumps_epoch:
+            self._aborted[producer_id] |= bit
+        elif state is TransactionState.PREPARE_COMMIT and bumps_epoch:
+            self._committed[producer_id] |= bit >> 1
+
+    def is_committed(self, producer_id: int, epoch: int) -> bool:
+        """Return whether all records of a producer epoch are certainly committed."""
+        epochs = self._begun[producer_id] & self._committed[producer_id] & ~self._aborted[producer_id]
+        return bool(epochs >> epoch & 1)
+
+
 class WalTransactions:
     """Receives the batches and gaps above the offloaded offset in order. Takes over the producers of `state`.
 
     Attributes:
         producers: The producer state so far.
         aborts: All aborted transactions, in the order of their markers.
-        markers: The markers to write, by offset. One may replace a commit marker.
+        markers: The markers to write, by offset. One may replace an intact marker.
+        outcomes: The caller sets it before a gap at which a transaction is open.
     """
 
     def __init__(self, tp: TopicPartition, state: StoredState) -> None:
@@ -132,37 +173,50 @@ class WalTransactions:
         self.producers.load(state.producers, offset=state.end_offset, now_ms=0)
         self.aborts: list[AbortedTxn] = []
         self.markers: dict[int, bytearray] = {}
-        self._pending_ids: list[int] = []  # producers for whose abort marker no lost offset was left
+        self.outcomes = TransactionOutcomes()
+        self._pending: dict[
+            int, bool
+        ] = {}  # whether to commit, by producer id, if no lost offset was left for a marker
+
+    def list_open(self) -> list[ProducerStateEntry]:
+        """Return the producers that have an open transaction."""
+        return [each for each in self.producers.producers.values() if each.has_ongoing_transaction]
 
     def add_gap(self, offsets: range) -> None:
-        """Abort the open transactions."""
+        """End the open transactions."""
         if offsets:
-            self._pending_ids = [key for key, p in self.producers.producers.items() if p.has_ongoing_transaction]
-            self._abort_pending(offsets)
+            for producer in self.list_open():
+                self._add_pending(producer.producer_id, producer.producer_epoch)
+            self._end_pending(offsets)
 
     def add_batch(self, batch: Batch) -> None:
         """Apply a batch."""
         header, data = batch
-        if header.is_control and header.producer_id in self._pending_ids:
-            self._abort(header.producer_id, header.producer_epoch, header.base_offset)
-        else:
-            self._apply(header, data)
+        if header.producer_id in self._pending:
+            if header.is_control:
+                self._end(header.producer_id, header.producer_epoch, header.base_offset)
+                return
+            self._add_pending(header.producer_id, header.producer_epoch)
+        self._apply(header, data)
 
     def finish(self, end_offset: int) -> int:
         """Append the markers that are still missing, and return the new end offset."""
-        offsets = range(end_offset, end_offset + len(self._pending_ids))
-        self._abort_pending(offsets)
+        offsets = range(end_offset, end_offset + len(self._pending))
+        self._end_pending(offsets)
         return offsets.stop
 
-    def _abort_pending(self, offsets: Iterable[int]) -> None:
-        for producer_id, offset in zip(list(self._pending_ids), offsets, strict=False):
-            self._abort(producer_id, self.producers.producers[producer_id].producer_epoch, offset)
+    def _add_pending(self, producer_id: int, epoch: int) -> None:
+        is_committed = self.outcomes.is_committed(producer_id, epoch)
+        self._pending[producer_id] = is_committed and self._pending.get(producer_id, True)
 
-    def _abort(self, producer_id: int, producer_epoch: int, offset: int) -> None:
-        self._pending_ids.remove(producer_id)
+    def _end_pending(self, offsets: Iterable[int]) -> None:
+        for producer_id, offset in zip(list(self._pending), offsets, strict=False):
+            self._end(producer_id, self.producers.producers[producer_id].producer_epoch, offset)
+
+    def _end(self, producer_id: int, producer_epoch: int, offset: int) -> None:
         producer = self.producers.producers[producer_id]
         marker = self.markers[offset] = build_marker(
-            is_abort=True,
+            is_abort=not self._pending.pop(producer_id),
             producer_id=producer_id,
             producer_epoch=producer_epoch,
             coordinator_epoch=max(producer.coordinator_epoch, 0),

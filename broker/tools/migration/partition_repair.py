@@ -26,6 +26,7 @@ from odradek.broker.tools.migration.salvage import (
     scan_wal,
     split_batches,
 )
+from odradek.broker.tools.migration.transaction_log import TransactionLogReader
 from odradek.broker.tools.migration.verifier import Damage
 from odradek.broker.tools.repair.log import build_placeholder
 from odradek.broker.tools.repair.plan import Change
@@ -79,7 +80,7 @@ class PartitionRepair:
         """The damaged segments."""
         return {rewrite.segment for rewrite in self._rewrites if rewrite.segment is not None}
 
-    async def plan(self, findings: Sequence[Damage], progress: Progress) -> None:
+    async def plan(self, findings: Sequence[Damage], transaction_log: TransactionLogReader, progress: Progress) -> None:
         """Read the damaged data, and all segments if they may hold transactions whose markers are lost.
 
         Raises:
@@ -98,11 +99,10 @@ class PartitionRepair:
         has_damaged_wal = any(each.offsets.stop > self._state.end_offset for each in findings)
         is_transaction_log = self._partition.topic == TRANSACTION_STATE_TOPIC
         if has_damaged_wal or (is_transaction_log and self._find_loss_end()):
-            await self._plan_wals()
+            await self._plan_wals(transaction_log)
         if is_transaction_log and (offset := self._find_loss_end()):
             # An outdated record could make the coordinator commit a later transaction of the same producer id.
-            description = "these transaction states may be outdated; run kafka-transactions.sh find-hanging and abort"
-            self._report("removed", range(offset), description)
+            self._report("removed", range(offset), "these transaction states may be outdated")
             self._stored = self._stored._replace(log_start_offset=offset)
 
     def _find_loss_end(self) -> int:
@@ -144,7 +144,7 @@ class PartitionRepair:
             self._report("aborted", offsets, f"the outcome of the transaction of producer {producer_id} is lost")
         return has_transactions
 
-    async def _plan_wals(self) -> None:
+    async def _plan_wals(self, transaction_log: TransactionLogReader) -> None:
         topic_id, topic, index = self._partition
         transactions, epochs = WalTransactions(TopicPartition(topic, index), self._state), self._state.epochs
         position, offset = self._file.tell(), self._state.end_offset
@@ -156,6 +156,8 @@ class PartitionRepair:
                 for item in read_entry(checked, max_epoch):
                     if isinstance(item, Gap):
                         lost = range(max(item.offsets.start, offset), item.offsets.stop)
+                        if transactions.list_open():
+                            transactions.outcomes = await transaction_log.get_outcomes()
                         transactions.add_gap(lost)
                         self._report("lost", lost, item.reason)
                     elif item.header.base_offset >= offset:

@@ -18,9 +18,10 @@ import asyncpg
 
 from odradek.broker.cluster.connection import transaction
 from odradek.broker.cluster.context import ClusterContext
-from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
-from odradek.broker.cluster.schema import SCHEMA_VERSION, require_version
+from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, require_version
+from odradek.broker.cluster.snapshots.format import list_snapshots
+from odradek.broker.cluster.snapshots.generations import check_database_is_current
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.remote.store import ObjectStore
@@ -62,6 +63,7 @@ class ClusterState(NamedTuple):
     is_active: bool
     has_metadata: bool
     import_source: str | None
+    generation: int
 
 
 def single_node_config(resolver: ConfigResolver) -> ConfigResolver:
@@ -102,7 +104,11 @@ async def read_cluster(database: ClusterDatabase, min_version: int = SCHEMA_VERS
     if not (await connection.fetch_once("SELECT to_regclass('odradek.cluster') IS NOT NULL"))[0][0]:
         raise MigrationError(f"the database holds no cluster; check {POSTGRES_URL_KEY}")
     await connection.run(lambda session: require_version(session, min_version))
-    query = "SELECT cluster_id, is_active, metadata_end_offset > 0, import_source FROM odradek.cluster"
+    query = """
+        SELECT cluster_id, is_active, metadata_end_offset > 0, import_source,
+            coalesce((to_jsonb(c) ->> 'generation')::bigint, 0)  -- older schemas lack this column
+        FROM odradek.cluster c
+    """
     return ClusterState(*(await connection.fetch_once(query))[0])
 
 
@@ -116,9 +122,25 @@ async def read_complete_cluster(context: ClusterContext, min_version: int = SCHE
     return cluster
 
 
-async def load_cluster(context: ClusterContext, min_version: int = SCHEMA_VERSION) -> MetadataImage:
-    """Return the current metadata. Raises like `read_complete_cluster`."""
-    return await load_image(context.database, (await read_complete_cluster(context, min_version)).cluster_id)
+async def read_current_cluster(context: ClusterContext) -> ClusterState:
+    """Like `read_complete_cluster`, but also raise ClusterError if the database is replaced or older than the store.
+
+    Such a database refers to deleted objects whose records are not lost.
+    """
+    cluster = await read_complete_cluster(context, FIRST_VERSION)
+    await check_database_is_current(context, cluster.generation)  # first, because no broker would upgrade its schema
+    return await read_cluster(context.database)
+
+
+async def check_store_is_current(context: ClusterContext) -> None:
+    """Raise MigrationError if the store lacks the latest snapshot, so that missing objects may exist elsewhere."""
+    query = "SELECT key FROM odradek.snapshots WHERE is_complete ORDER BY logical_time DESC LIMIT 1"
+    for [key] in await context.database.catalog_connection.fetch(query):
+        if context.config.snapshot_interval_ms and all(each.key != key for each in await list_snapshots(context.store)):
+            raise MigrationError(
+                f"{context.store.url} lacks {key}, so it may be an outdated copy of the cluster's store; if it is the "
+                "right store, add `--override odradek.cluster.snapshot.interval.ms=0`"
+            )
 
 
 async def begin_import(database: ClusterDatabase, source: str) -> bool:

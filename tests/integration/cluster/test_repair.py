@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 from tests.support import batches, cli
 from tests.support.broker import BrokerFactory
@@ -78,3 +79,46 @@ def test_damaged_cluster_is_exported_and_repaired(
     assert broker.stop() == 0
     assert any("odradek cluster repair" in error for error in broker.logged_errors())
     broker.log_path.unlink()
+
+
+def test_outdated_database_is_restored_and_then_repaired(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+    cluster = cluster_factory({"odradek.cluster.snapshot.interval.ms": "1000", "log.retention.ms": "-1"}, size=1)
+    cluster.create_topic("a")
+    with cluster.connect_to_leader("a") as client:
+        client.append("a", batches.from_values("deleted"))
+    cluster.restart(1)
+    with cluster.connect_to_leader("a") as client:
+        client.append("a", batches.from_values("kept"))
+    [[time]] = cluster.query("SELECT odradek.advance_logical_time()")
+    query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND logical_time > {time}"
+    eventually(lambda: cluster.query(query), timeout_s=TIMEOUT_S)
+    cluster.kill(1)
+    for path in cluster.store_directory.glob("packs/*/*"):
+        if b"deleted" in path.read_bytes():
+            path.unlink()
+
+    def run(action: str, *options: str) -> tuple[int, str]:
+        result = cli.run_unchecked("cluster", action, str(cluster[1].properties_path), *options)
+        return result.code, result.text
+
+    def check_refused(reason: str) -> None:
+        status, text = run("verify")
+        assert status == 1 and reason in text and "cluster restore" in text and "cluster repair" not in text, text
+        for status, text in (run("repair", "--execute"), run("export", f"--override=log.dirs={tmp_path}/export")):
+            assert status == 2 and reason in text, text
+        assert cluster.query("SELECT is_active FROM odradek.cluster") == [["t"]]
+
+    cluster.query(f"UPDATE odradek.cluster SET logical_time = {time}")
+    check_refused("older than")
+    cluster.query("DROP TABLE odradek.migrations; ALTER TABLE odradek.cluster DROP logical_time, DROP generation")
+    check_refused("older than")
+
+    cluster.query("DROP SCHEMA odradek CASCADE")
+    assert run("restore", "--allow-missing-objects")[0] == 1, "damage remains"
+    status, text = run("repair", "--execute")
+    assert status == 0 and " 1 lost offsets" in text, text
+    cluster.start(1)
+    assert [record.value for record in cluster.read_records("a")] == [b"kept"]
+    assert cluster[1].stop() == 0
+    cluster.query("UPDATE odradek.cluster SET generation = 0")
+    check_refused("replaced")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Collection
 
 import pytest
 
@@ -17,10 +18,17 @@ LOG_SIZE, SEGMENT_SIZE = 40, 8
 
 
 def build_log(rng: random.Random) -> dict[int, Batch]:
-    log = {}
+    log, epochs = {}, [0, 0, 0]
     for offset in range(LOG_SIZE):
-        fields = {"producer_id": rng.randrange(3), "producer_epoch": 0, "timestamp": 1, "base_offset": offset}
-        if rng.random() < 0.4:
+        producer_id, is_marker = rng.randrange(3), rng.random() < 0.4
+        epochs[producer_id] += is_marker and producer_id > 0  # producer 0 uses transaction version 1
+        fields = {
+            "producer_id": producer_id,
+            "producer_epoch": epochs[producer_id],
+            "timestamp": 1,
+            "base_offset": offset,
+        }
+        if is_marker:
             data = build_marker(is_abort=rng.random() < 0.5, coordinator_epoch=0, **fields)
         else:
             data = build_batch([(None, b"")], is_transactional=True, **fields)
@@ -38,8 +46,9 @@ def find_outcomes(log: dict[int, Batch]) -> dict[int, str]:
     return outcomes
 
 
-def replay(log: dict[int, Batch]) -> WalTransactions:
+def replay(log: dict[int, Batch], committed: Collection[tuple[int, int]] = ()) -> WalTransactions:
     transactions = WalTransactions(TopicPartition("t", 0), StoredState(0, 0, 0, [], []))
+    transactions.outcomes.is_committed = lambda *producer: producer in committed
     for offset in range(LOG_SIZE):
         if offset in log:
             transactions.add_batch(log[offset])
@@ -54,6 +63,7 @@ def test_random_losses(is_offloaded: bool) -> None:
     for seed in range(400):
         rng = random.Random(seed)
         log = build_log(rng)
+        expected = find_outcomes(log)
         kept = {offset: batch for offset, batch in log.items() if rng.random() > seed % 4 / 10}
         if is_offloaded:
             indexed = [rng.random() < 0.7 for _ in range(0, LOG_SIZE, SEGMENT_SIZE)]
@@ -73,10 +83,10 @@ def test_random_losses(is_offloaded: bool) -> None:
                         assert kept.pop(offset) and not indexed[offset // SEGMENT_SIZE]
             aborts = list(repair.aborts.values())
         else:
-            repair = replay(kept)
+            proven = [log[offset].header for offset, outcome in expected.items() if outcome == "committed"]
+            repair = replay(kept, {(each.producer_id, each.producer_epoch) for each in proven if each.producer_id})
             aborts = repair.aborts
         kept |= {offset: next(split_batches(bytes(data))) for offset, data in repair.markers.items()}
-        expected = find_outcomes(log)
         for offset, outcome in find_outcomes(kept).items():
             assert outcome == expected[offset] or (outcome == "aborted" and not is_offloaded), seed
             own = [txn for txn in aborts if txn.producer_id == log[offset].header.producer_id]
