@@ -16,6 +16,7 @@ from odradek.broker.cluster.catalog import packs
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.remote.backend import StoreAccessDenied
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.migration.repairer import ClusterRepairer
 from odradek.broker.tools.migration.session import MigrationError, connect
@@ -210,6 +211,15 @@ def test_intact_batches_of_damaged_objects_are_kept(simulate: Callable[..., Resu
         store.write(keys[1], store.read(keys[1]).partition(b"<f>")[0])
         del store.objects[keys[2]]
         await operator.restart()
+        get_range = StoreBackend.get_range
+
+        async def deny_wal(backend: StoreBackend, key: str, *arguments: int) -> memoryview:
+            if key in store.objects and b"<h>" in store.read(key):  # only read to rebuild the lost read index
+                raise StoreAccessDenied("403")
+            return await get_range(backend, key, *arguments)
+
+        with mock.patch.object(StoreBackend, "get_range", deny_wal), pytest.raises(StoreAccessDenied):
+            await operator.repair()
         assert await operator.repair() == [("lost", "t-0", offset) for offset in (1, 5, 11)]
         assert await operator.read() == "a c d e g h i j k"
 
