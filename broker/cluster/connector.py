@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import asyncpg
 
 from odradek.broker.cluster.addresses import connect_to_any, resolve
-from odradek.broker.cluster.postgres_url import ConnectionSettings, Host, InvalidParameter, load_settings
+from odradek.broker.cluster.postgres_url import (
+    ConnectionSettings,
+    DriverSettings,
+    Host,
+    InvalidParameter,
+    load_settings,
+)
+from odradek.broker.runtime.threads import run_in_daemon_thread
 
 CONNECT_TIMEOUT_S: Final = 7.0
 """Longer than the five seconds after which a resolver asks its second name server."""
@@ -35,6 +44,7 @@ class Connector:
 
     def __init__(self, url: str, *, has_connected: bool = False) -> None:
         self._url = url
+        self._loading: asyncio.Future[ConnectionSettings] | None = None
         self._first_index = 0
         self._latest_address = self._suspect_address = ""
         self._timelines: dict[asyncpg.Connection, int] = {}
@@ -47,7 +57,7 @@ class Connector:
         The latest primary is tried first. While one host is silent, the others are retried, in case one is promoted.
         Raises InvalidParameter and the errors of `asyncpg.connect`.
         """
-        settings = load_settings(self._url)
+        settings = await self._load_settings()
         count = len(settings.hosts)
         (connection, self._latest_address), index = await connect_to_any(
             [(self._first_index + number) % count for number in range(count)],
@@ -68,17 +78,22 @@ class Connector:
         for listener in self.silence_listeners:
             listener()
 
+    async def _load_settings(self) -> ConnectionSettings:
+        """Read the files again, because credentials are rotated. A hung disk occupies only one thread."""
+        if (loading := self._loading) is None or loading.done():
+            loading = self._loading = run_in_daemon_thread("postgres-settings", partial(load_settings, self._url))
+            loading.add_done_callback(asyncio.Future.exception)  # no caller may be left to retrieve it
+        await asyncio.wait([loading], timeout=CONNECT_TIMEOUT_S)
+        if not loading.done():
+            raise TimeoutError("reading the service, password or TLS files timed out")
+        return loading.result()
+
     async def _connect_to_host(
         self, settings: ConnectionSettings, host: Host, name: str
     ) -> tuple[asyncpg.Connection, str]:
         async def connect(address: str) -> asyncpg.Connection:
-            connection = await asyncpg.connect(  # noqa: TID251
-                **settings.driver_arguments,
-                host=host.name or None,
-                port=host.port,
-                loop=_AddressedLoop(address, settings) if address else None,
-                server_settings={"application_name": name},
-            )
+            loop = _AddressedLoop(address, settings) if address else None
+            connection = await _log_in(settings.driver_settings[host], name, loop)
             try:
                 await self._check_timeline(connection)
             except BaseException:
@@ -114,7 +129,7 @@ class Connector:
 class _AddressedLoop:
     """The running event loop, except that it connects to one address and sets socket options.
 
-    asyncpg has no parameter for either. It still needs the host name, for the certificate and the password file.
+    asyncpg has no parameter for either. It still needs the host name, for the certificate.
     """
 
     def __init__(self, address: str, settings: ConnectionSettings) -> None:
@@ -137,6 +152,19 @@ class _AddressedLoop:
                 transport.abort()
                 raise InvalidParameter(f"{name} cannot be set: {error.strerror}") from None
         return transport, protocol
+
+
+async def _log_in(settings: DriverSettings, name: str, loop: _AddressedLoop | None) -> asyncpg.Connection:
+    """Connect with the first TLS choice that the server accepts."""
+    server_settings, errors = settings.server_settings | {"application_name": name}, []
+    for tls in settings.tls_choices:
+        try:
+            return await asyncpg.connect(**settings.arguments, ssl=tls, loop=loop, server_settings=server_settings)  # noqa: TID251
+        except (ConnectionRefusedError, asyncpg.InvalidPasswordError):
+            raise
+        except (ConnectionError, ssl.SSLError, asyncpg.InvalidAuthorizationSpecificationError) as error:
+            errors.append(error)
+    raise max(reversed(errors), key=_rank_error)
 
 
 def _rank_error(error: Exception) -> tuple[bool, bool]:

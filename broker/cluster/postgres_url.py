@@ -6,12 +6,12 @@ not know, including those that demand security. It therefore gets only the param
 
 from __future__ import annotations
 
-import configparser
 import inspect
 import os
 import re
 import socket
 import ssl
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlencode
 
@@ -99,18 +99,30 @@ class Host(NamedTuple):
     port: int
 
 
+class DriverSettings(NamedTuple):
+    """The arguments with which `asyncpg.connect` reads no file."""
+
+    arguments: dict[str, Any]
+    server_settings: dict[str, str]
+    tls_choices: list[ssl.SSLContext | bool]
+    """The values of `ssl`, in order of preference. Only the modes `allow` and `prefer` have two."""
+
+
 class ConnectionSettings(NamedTuple):
     """Where and how to connect."""
 
     hosts: list[Host]
-    driver_arguments: dict[str, Any]
+    driver_settings: dict[Host, DriverSettings]
     socket_options: dict[str, tuple[int, int, int]]
     """The arguments of `setsockopt`, by parameter name."""
     connect_timeout_s: int | None
 
 
 def load_settings(url: str) -> ConnectionSettings:
-    """Combine a URL with its service and the environment, in that order of precedence, or raise InvalidParameter."""
+    """Combine a URL with its service and the environment, in that order of precedence, or raise InvalidParameter.
+
+    Blocks while it reads the service, password and TLS files.
+    """
     values = _parse_url(url)
     if service := values.get("service", os.environ.get("PGSERVICE")):
         values = _read_service(service) | values
@@ -131,13 +143,11 @@ def load_settings(url: str) -> ConnectionSettings:
             raise InvalidParameter("sslrootcert=system requires sslmode=verify-full")
         paths = ssl.get_default_verify_paths()
         values["sslrootcert"] = paths.cafile or paths.openssl_cafile
-    dsn = "postgresql://?" + urlencode({name: values[name] for name in values if PARAMETERS[name].is_for_driver})
-    _check_tls(values, dsn)
-    target = "read-write" if values.get("target_session_attrs") == "read-write" else "primary"
+    hosts = _list_hosts(values)
     timeout_s = int(values.get("connect_timeout", 0))
     return ConnectionSettings(
-        hosts=_list_hosts(values),
-        driver_arguments={"dsn": dsn, "target_session_attrs": target},
+        hosts=hosts,
+        driver_settings={host: _load_driver_settings(values, host) for host in hosts},
         socket_options=_build_socket_options(values),
         connect_timeout_s=max(timeout_s, 2) if timeout_s > 0 else None,
     )
@@ -172,32 +182,43 @@ def _read_service(name: str) -> dict[str, str]:
     if directory := os.environ.get("PGSYSCONFDIR"):
         paths.append(os.path.join(directory, "pg_service.conf"))
     for path in paths:
-        services = configparser.ConfigParser(interpolation=None, delimiters="=")
         try:
-            services.read(path, encoding="utf-8")
-        except (configparser.Error, UnicodeError):  # the message quotes a line
-            raise InvalidParameter(f"the service file {path} is malformed") from None
-        if services.has_section(name):
-            return dict(services[name])
+            with open(path, encoding="utf-8") as file:  # noqa: PTH123
+                lines = [line for line in map(str.strip, file) if line and not line.startswith("#")]
+            if f"[{name}]" in lines:
+                section = takewhile(lambda line: not line.startswith("["), lines[lines.index(f"[{name}]") + 1 :])
+                return dict(reversed([line.split("=", 1) for line in section]))  # the first value of a name applies
+        except FileNotFoundError:
+            continue
+        except (OSError, ValueError):
+            raise InvalidParameter(f"the service file {path} is unreadable or malformed") from None
     raise InvalidParameter(f"the service {name} is not defined in {' or '.join(paths)}")
 
 
-def _check_tls(values: dict[str, str], dsn: str) -> None:
-    """Load the TLS files, because the errors of `asyncpg.connect` do not distinguish them from the network."""
+def _load_driver_settings(values: dict[str, str], host: Host) -> DriverSettings:
     files = {name: path for name in ("sslrootcert", "sslcrl", "sslcert", "sslkey") if (path := values.get(name))}
     for name, path in files.items():
         if values.get("sslmode") != "disable" and not os.access(path, os.R_OK):
             raise InvalidParameter(f"the {name} file {path} is missing or unreadable")
     # asyncpg has no public parser. The parameters of this one depend on the version, and None leaves each to the URL.
     parse = connect_utils._parse_connect_dsn_and_args
-    arguments = {"dsn": dsn, "host": "localhost", "port": 1, "password": "", "target_session_attrs": "any"}
+    dsn = "postgresql://?" + urlencode({name: values[name] for name in values if PARAMETERS[name].is_for_driver})
+    target = "read-write" if values.get("target_session_attrs") == "read-write" else "primary"
+    arguments = {"host": host.name or None, "port": host.port, "target_session_attrs": target}
     try:
-        parse(**dict.fromkeys(inspect.signature(parse).parameters) | arguments)
+        _, parsed = parse(**dict.fromkeys(inspect.signature(parse).parameters) | arguments | {"dsn": dsn})
+    except UnicodeError:  # the message quotes a byte
+        raise InvalidParameter("the password file is not valid text") from None
     except OSError as error:
         listed = " ".join(f"{name}={path}" for name, path in files.items()) or "in ~/.postgresql"
         raise InvalidParameter(f"cannot load the TLS files {listed}: {error}") from None
     except ValueError as error:  # the URL is well formed, so the message does not quote it
         raise InvalidParameter(str(error).partition("\n")[0]) from None
+    arguments |= {name: getattr(parsed, name) for name in ("user", "database", "krbsrvname", "gsslib")}
+    arguments |= {"password": parsed.password or "", "direct_tls": parsed.ssl_negotiation == "direct"}
+    tls = parsed.ssl or False
+    tls_choices = {"allow": [False, tls], "prefer": [tls, False]}.get(parsed.sslmode.name, [tls])
+    return DriverSettings(arguments, parsed.server_settings or {}, tls_choices)
 
 
 def _list_hosts(values: dict[str, str]) -> list[Host]:

@@ -10,7 +10,6 @@ import json
 import logging
 import time
 import urllib.request
-from concurrent.futures import Future
 from contextlib import suppress
 from http.client import HTTPException
 from typing import Any, NamedTuple
@@ -19,7 +18,7 @@ from urllib.parse import urlsplit
 import jwt
 
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.threads import current_threads
+from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 
 logger = logging.getLogger(__name__)
@@ -138,7 +137,7 @@ class JwksCache:
             self._is_requested.clear()
             try:
                 async with timeout(RELOAD_TIMEOUT_S):
-                    self._keys = await self._load_in_thread()
+                    self._keys = await run_in_daemon_thread("jwks", self._load)
             except (JwksError, TimeoutError) as failure:
                 self.failure_count += 1
                 if not self._backoff.failure_count:
@@ -155,16 +154,8 @@ class JwksCache:
                 async with timeout(delay_s):
                     await self._is_requested.wait()
 
-    def _load_in_thread(self) -> asyncio.Future[list[VerificationKey]]:
-        """Use a daemon thread, because an executor would make shutdown wait for an unresponsive endpoint."""
-        result: Future[list[VerificationKey]] = Future()
-        result.set_running_or_notify_cancel()
-
-        def load() -> None:
-            try:
-                result.set_result(load_keys(self._url))
-            except Exception as failure:  # logged by `run`
-                result.set_exception(failure if isinstance(failure, JwksError) else JwksError(type(failure).__name__))
-
-        current_threads.get().start("jwks", load)
-        return asyncio.wrap_future(result)
+    def _load(self) -> list[VerificationKey]:
+        try:
+            return load_keys(self._url)
+        except Exception as failure:  # logged by `run`
+            raise failure if isinstance(failure, JwksError) else JwksError(type(failure).__name__) from None

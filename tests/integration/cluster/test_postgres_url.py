@@ -9,13 +9,14 @@ import subprocess
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import uvloop
 
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.connector import Connector
-from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.postgres import Postgres, find_program
 
@@ -35,8 +36,14 @@ def server() -> Iterator[Postgres]:
         key = authority.issue_server(hosts=["db.test"]).write_keystore(directory / "server")
         os.chown(key, directory.stat().st_uid, -1)
         authority.issue_client().write_keystore(directory / "client", "hunter3")
-        (directory / "hba").write_text("local all all trust\nhost all u all password\nhost all all all trust\n")
-        (directory / "services").write_text("[s]\ndbname=template1\nsslmode=disable\n[strict]\ngssencmode=require\n")
+        (directory / "hba").write_text(
+            "hostssl all plain all reject\nhostnossl all tls all reject\n"
+            "local all all trust\nhost all u all password\nhost all all all trust\n"
+        )
+        (directory / "services").write_text(
+            "[s]\ndbname=template1\nsslmode=disable\nsslmode=require\n[strict]\ngssencmode=require\n"
+            "[indented]\napplication_name=a\n  sslmode=verify-full\n[malformed]\nhunter2\n"
+        )
         (directory / "pass").write_text("other.test:*:*:u:wrong\ndb.test:*:*:u:hunter+2\n")
         (directory / "pass").chmod(0o600)
         server.settings |= {
@@ -48,7 +55,7 @@ def server() -> Iterator[Postgres]:
             "unix_socket_directories": directory,
         }
         server.start()
-        server.query("CREATE USER u PASSWORD 'hunter+2'")
+        server.query("CREATE USER u PASSWORD 'hunter+2'; CREATE USER plain; CREATE USER tls")
         server.query("REVOKE ALL ON FUNCTION pg_control_system FROM PUBLIC", "template1")
         yield server
 
@@ -83,6 +90,9 @@ async def describe_session(url: str) -> str:
         BASE + "sslcert={d}/client&sslkey={d}/client&sslpassword=hunter3",
         BASE + "sslmode=disable&sslrootcert=/missing",
         BASE + "host={d}",
+        BASE + "user=plain",
+        BASE + "sslmode=allow",
+        BASE + "sslmode=allow&user=tls",
         "u@other.test:1,db.test:{port}/postgres?hostaddr=127.0.0.1,127.0.0.1&passfile={d}/pass",
         "u:hunter%2B2@[::1]:1,localhost:{port} PGSERVICE=s PGDATABASE=postgres",
         " PGHOSTADDR=127.0.0.1 PGPORT={port} PGUSER=u PGPASSWORD=hunter+2 PGDATABASE=postgres PGOPTIONS=-cwork_mem=9MB",
@@ -101,6 +111,9 @@ def test_session_is_the_same_as_in_psql(prepare: Callable[[str], str], case: str
         (BASE + " PGCHANNELBINDING=require", "PGCHANNELBINDING"),
         (BASE + " PGREQUIREAUTH=scram-sha-256", "PGREQUIREAUTH"),
         (BASE + "service=strict", "gssencmode"),
+        (BASE + "service=indented&sslrootcert={d}/ca", "not trusted"),
+        (BASE + "service=malformed", "services.*malformed"),
+        (BASE + "user=plain&sslmode=require", "rejected"),
         (BASE + "service=absent", "service absent"),
         (BASE + "target_session_attrs=standby", "target_session_attrs"),
         (BASE + "work_mem=1MB", "work_mem"),
@@ -123,6 +136,23 @@ async def test_unusable_parameter_is_fatal(prepare: Callable[[str], str], case: 
         await describe_session(prepare(case))
     assert raised.type is ClusterError
     assert "hunter" not in "".join(traceback.format_exception(raised.value))
+
+
+async def test_required_tls_has_no_fallback(postgres: Postgres) -> None:
+    with pytest.raises(DatabaseUnavailable, match="SSL"):
+        await describe_session(f"{postgres.url()}?sslmode=require")
+
+
+async def test_hung_file_does_not_block_the_event_loop(
+    server: Postgres, prepare: Callable[[str], str], tmp_path: Path
+) -> None:
+    os.mkfifo(pipe := tmp_path / "ca")
+    url = prepare(BASE + f"sslmode=verify-ca&sslrootcert={pipe}")
+    with closing(DatabaseConnection(Connector(url), "test")) as connection:
+        with pytest.raises(DatabaseUnavailable):
+            await connection.fetch_once("SELECT", timeout_s=0.05)
+        certificate = (server.directory / "ca").read_bytes()  # written once, so a second reader would hang
+        await asyncio.gather(connection.fetch_once("SELECT"), asyncio.to_thread(pipe.write_bytes, certificate))
 
 
 async def test_silent_address_is_skipped(

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from odradek.broker.runtime.threads import current_threads
 from tests.simulation.runtime.kernel import Kernel, Thread
 from tests.simulation.runtime.network import SimulatedSockets, Socket
 from tests.simulation.runtime.threads import SimulatedThreads
@@ -79,6 +80,7 @@ class SimulatedEventLoop(asyncio.selector_events.BaseSelectorEventLoop):
         """Run a coroutine function in a new thread, and end the process when it returns."""
 
         async def run_main() -> None:
+            current_threads.set(threads)
             await main()
 
         def run() -> None:
