@@ -222,16 +222,14 @@ def _classify_error(error: Exception) -> RemoteStorageError:
     code = match[1] if (match := _ERROR_CODE.search(text)) else ""
     response = f"HTTP {status or 200} {code}".rstrip()
     if request := _CREDENTIAL_REQUEST.search(text):
-        # The instance metadata service is the last resort, and is unreachable on every machine outside the cloud.
-        is_outage = (status >= 500 or status in (408, 429)) if status else not request["instance"]
-        if is_outage or code in ("Throttling", "IDPCommunicationError"):
+        advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or assign a role (profiles in ~/.aws are not read)"
+        if status is None and request["instance"]:  # an outage looks the same as a machine that has no such service
+            return RemoteStorageError(f"the instance metadata service is not responding; outside EC2, {advice}")
+        if status is None or status >= 500 or status in (408, 429) or code in ("Throttling", "IDPCommunicationError"):
             return RemoteStorageError(
                 f"the credential service is unavailable ({response if status else 'no response'})"
             )
-        return StoreAccessDenied(
-            "no credentials are available; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or assign a role "
-            "(profiles in ~/.aws are not read)"
-        )
+        return StoreAccessDenied(f"no credentials are available; {advice}")
     if code in ("NoSuchBucket", "InvalidBucketName", "ContainerNotFound"):
         return StoreRejected(f"the bucket does not exist ({response}); create it or correct odradek.object.store.url")
     if code == "AuthorizationHeaderMalformed" or "redirect without LOCATION" in text:

@@ -106,10 +106,11 @@ async def test_failing_credential_service_is_an_outage(
     assert isinstance(raised.value, StoreRejected) == (status == 404)
 
 
-async def test_missing_credentials_are_named(monkeypatch: pytest.MonkeyPatch):
+async def test_unreachable_instance_metadata_service_is_an_outage(monkeypatch: pytest.MonkeyPatch):
     use_environment(monkeypatch, {"AWS_METADATA_ENDPOINT": f"http://127.0.0.1:{free_port()}"})
-    with pytest.raises(StoreAccessDenied, match="AWS_ACCESS_KEY_ID"):
+    with pytest.raises(RemoteStorageError, match="AWS_ACCESS_KEY_ID") as raised:
         await ObjectStore(URL).claim("cluster")
+    assert not isinstance(raised.value, StoreRejected)
 
 
 @pytest.mark.parametrize(
