@@ -3,33 +3,38 @@
 from __future__ import annotations
 
 import ctypes
+import multiprocessing
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 
+from tests.support import ports
 from tests.support.prerequisites import require_program, skip_or_fail
 
 CLONE_NEWNET = 0x40000000
 
 
-@contextmanager
-def private_network() -> Iterator[Callable[[int], None]]:
-    """Move this thread, with the threads and processes that it starts, to a new loopback interface.
+def run_in_private_network(scenario: Callable[..., None], *arguments: object) -> None:
+    """Call `scenario(drop_packets, *arguments)` in a new process with its own loopback interface.
 
-    Yields a function that silently drops all further packets from and to a TCP port.
+    `drop_packets(port)` silently drops all further packets from and to a TCP port. This process cannot enter the
+    namespace itself: the fork server and obstore's threads stay in the namespace of the test that first uses them.
     """
     ip, iptables = require_program("ip", package="iproute2"), require_program("iptables", package="iptables")
-    libc = ctypes.CDLL(None)
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+        if not executor.submit(_run, ip, iptables, scenario, *arguments).result():
+            skip_or_fail("creating a network namespace needs root")
 
-    def drop(port: int) -> None:
+
+def _run(ip: str, iptables: str, scenario: Callable[..., None], *arguments: object) -> bool:
+    def drop_packets(port: int) -> None:
         for direction in ("--sport", "--dport"):
             subprocess.run([iptables, "-w", "-A", "INPUT", "-p", "tcp", direction, str(port), "-j", "DROP"], check=True)
 
-    with open("/proc/thread-self/ns/net", "rb") as original:
-        if libc.unshare(CLONE_NEWNET):
-            skip_or_fail("creating a network namespace needs root")
-        try:
-            subprocess.run([ip, "link", "set", "lo", "up"], check=True)
-            yield drop
-        finally:
-            assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+        return False
+    subprocess.run([ip, "link", "set", "lo", "up"], check=True)
+    # SeaweedFS names its Unix sockets after its ports, so they must differ from those outside the namespace.
+    ports.FIRST_PORT -= ports.PORT_COUNT
+    scenario(drop_packets, *arguments)
+    return True

@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -20,10 +20,11 @@ from tests.support.clients.librdkafka import LibrdkafkaProducer
 from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
 from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.http_client import http_get
-from tests.support.network_namespace import private_network
-from tests.support.postgres import USER
+from tests.support.network_namespace import run_in_private_network
+from tests.support.postgres import USER, find_program
 from tests.support.proxies import TcpProxy
 from tests.support.raw_client import ConnectionClosed, eventually, produce_values
+from tests.support.seaweedfs import SeaweedFS, require_weed
 
 PARTITION_COUNT = 6
 
@@ -262,12 +263,22 @@ def test_database_outage_ends_the_lease_and_fences_no_broker(cluster_factory: Cl
 
 
 @pytest.mark.external
+@pytest.mark.timeout(300)
 def test_nothing_is_lost_when_a_silent_primary_is_replaced(tmp_path: Path) -> None:
     """The simulator checks the time limit, which would depend on the machine's load here."""
-    with private_network() as drop_packets, ExitStack() as stack:
+    require_weed()
+    find_program("initdb")
+    run_in_private_network(replace_silent_primary, tmp_path)
+
+
+def replace_silent_primary(drop_packets: Callable[[int], None], tmp_path: Path) -> None:
+    with ExitStack() as stack:
         servers = ReplicatedPostgres(stack)
         old, new = servers.primary, servers.standby
-        cluster = stack.enter_context(open_cluster_factory(tmp_path, old))(size=0, start=False)
+        store = SeaweedFS(tmp_path / "seaweedfs")  # the shared server is outside the namespace
+        stack.callback(store.stop)
+        store.start()
+        cluster = stack.enter_context(open_cluster_factory(tmp_path, old))(size=0, start=False, s3=store.new_location())
         url = f"postgresql://{USER}@127.0.0.1:{old.port},127.0.0.1:{new.port}/{cluster.database}?connect_timeout=10"
         for _ in range(2):
             cluster.add({"odradek.cluster.postgres.url": url})
