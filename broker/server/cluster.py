@@ -59,7 +59,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.errors import BrokerStopping
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.server.cluster_coordinators import ClusterCoordinators
 from odradek.broker.server.components import (
     MaintenanceComponents,
@@ -81,6 +81,10 @@ logger: Final = logging.getLogger(__name__)
 
 HANDOVER_TIMEOUT_FRACTION: Final = 0.4
 """The part of the shutdown timeout for which a broker keeps serving while its partitions move."""
+DRAIN_S: Final = 2.0
+"""Kafka's controlled shutdown also keeps a broker for about one heartbeat interval after its partitions have moved."""
+DRAIN_DEADLINE_FRACTION: Final = 0.3
+"""The part of the shutdown timeout after which draining ends early, so that the handover can complete."""
 HANDOVER_OFFLOAD_ATTEMPTS: Final = 3
 HANDOVER_POLL_INTERVAL_S: Final = 0.1
 
@@ -449,9 +453,19 @@ class ClusterMode:
         await self._end_writer()
 
     async def _move_partitions(self) -> None:
+        deadline_s = loop_time_s() + self._runtime.config.shutdown_timeout_ms / 1000 * DRAIN_DEADLINE_FRACTION
         await self.leadership.hand_over()
         await self.host.wait_until_released()
+        await self._drain(min(deadline_s, loop_time_s() + DRAIN_S))
         await self.leadership.depart()
+
+    async def _drain(self, deadline_s: float) -> None:
+        """Stay in Metadata responses, and redirect clients to the other brokers, if there are any.
+
+        A librdkafka producer hangs if its group coordinator leaves before returning NOT_COORDINATOR (its issue 5511).
+        """
+        while active_brokers(self.controller.image) and loop_time_s() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _wait_until_handover_fails(self) -> None:
         """Wait for the timeout, the end of the lease, or failing offloads, which keep partitions unavailable."""

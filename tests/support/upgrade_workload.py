@@ -107,6 +107,7 @@ class UpgradeWorkload:
     def _copy(self, name: str) -> None:
         address = {"bootstrap.servers": self._bootstrap, "log_level": 0}
         # Without these, send_offsets_to_transaction can hang when a broker leaves (librdkafka issue 5511).
+        # The previous release leaves without redirecting its clients first.
         workarounds = {"connections.max.idle.ms": 2_000, "metadata.recovery.strategy": "none"}
         producer = confluent_kafka.Producer({**address, **workarounds, "transactional.id": name})
         producer.init_transactions(TIMEOUT_S)

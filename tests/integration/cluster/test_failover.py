@@ -263,7 +263,6 @@ def test_database_outage_ends_the_lease_and_fences_no_broker(cluster_factory: Cl
 
 
 @pytest.mark.external
-@pytest.mark.timeout(300)
 def test_nothing_is_lost_when_a_silent_primary_is_replaced(tmp_path: Path) -> None:
     """The simulator checks the time limit, which would depend on the machine's load here."""
     require_weed()

@@ -35,6 +35,13 @@ from tests.support.sweeps import IS_FULL_SIZE
 from tests.support.upgrade_workload import UpgradeWorkload
 
 PREVIOUS_RELEASE = "cd47170e"
+PROPERTIES = {
+    **PRODUCTION_PROPERTIES,
+    "odradek.cluster.wal.inline.bytes.per.second": "0",
+    "odradek.cluster.maintenance.interval.ms": "2000",
+    "odradek.cluster.object.deletion.delay.ms": "2000",
+}
+"""The WAL objects of the first snapshot soon become garbage."""
 AddMigration = Callable[[str], None]
 INTERFACE = """
     SELECT format('%s %s', oid::regprocedure, pg_get_function_result(oid))
@@ -184,8 +191,8 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def verify(cluster: Cluster) -> None:
-    command = [sys.executable, "-m", "odradek", "cluster", "verify", cluster[1].properties_path]
+def run_command(cluster: Cluster, name: str, *options: str) -> None:
+    command = [sys.executable, "-m", "odradek", "cluster", name, cluster[1].properties_path, *options]
     subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
 
 
@@ -212,16 +219,17 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
     monkeypatch.delenv("PYTHONPATH")
     previous = {"PYTHONPATH": str(tmp_path / "previous/src"), "ODRADEK_PURE": "1"}
     cluster = cluster_factory(
-        PRODUCTION_PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
+        PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
     )
     client_host = stack.enter_context(closing(ClientHost()))
     clients = {name: stock_clients(client_host)[name] for name in ("librdkafka", "java")}
 
     with closing(UpgradeWorkload(cluster, clients)) as workload:
         workload.wait_for_progress()
-        verify(cluster)
+        run_command(cluster, "verify")
         assert cluster.query("SELECT to_regclass('odradek.migrations') IS NULL") == [["t"]]
-        steps = [(1, current), (2, current), (2, previous), (2, current), (3, current)]  # includes a rollback
+        # Broker 2 is rolled back once. Broker 1 collects garbage with the previous release while others take snapshots.
+        steps = [(3, current), (2, current), (2, previous), (2, current), (1, current)]
         for node_id, release in steps:
             assert cluster[node_id].stop() == 0
             workload.wait_for_progress()
@@ -232,6 +240,13 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
             check_consoles(cluster)
         workload.finish()
 
-    verify(cluster)
+    run_command(cluster, "verify")
     assert cluster.query("SELECT max(version) FROM odradek.migrations") == [[str(SCHEMA_VERSION)]]
     assert cluster.query("SELECT count(*) FROM odradek.writers") == [[str(3 + len(steps))]], "a broker was fenced"
+
+    [[snapshot]] = cluster.query("SELECT min(key) FROM odradek.snapshots WHERE is_complete")
+    cluster.close()
+    cluster[1].properties["odradek.cluster.postgres.url"] = cluster.postgres.url(cluster.postgres.create_database())
+    cluster[1].prepare()
+    run_command(cluster, "restore", "--snapshot", snapshot.removeprefix("snapshots/"))
+    run_command(cluster, "verify")
