@@ -20,7 +20,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from odradek.broker.cluster.catalog.hydration import DamagedSegment
+from odradek.broker.cluster.catalog.hydration import DamagedSegment, is_hydrated_before_serving
 from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
@@ -59,7 +59,7 @@ MAX_RETRY_DELAY_S: Final = 120.0
 """After any other failure, such as a missing object or an invalid topic config, the delay doubles up to this."""
 MAX_REQUEST_DELAY_S: Final = 10.0
 """A partition that takes longer to open delays no more requests, because each one blocks its connection."""
-MAX_OPENING_S: Final = 15.0
+MAX_OPENING_S: Final = 10.0
 """A partition that takes longer to open is reported as offline."""
 OFFLINE_KINDS: Final = ("open_failed", "not_released", "loading")
 PARTITIONS_PER_STEP: Final = 100
@@ -124,6 +124,7 @@ class ClusterHosting:
         wal: Commits the appends.
         offloader: Offloads partitions before their release.
         prepare_log: Awaited before a replayed partition is served. Cancelled if that is no longer necessary.
+        check_release: Awaited before demoted partitions are offloaded and released.
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.
         refresh_metadata: Catches up with the metadata, within a short time limit.
         remote_stats: Its `damaged_segments` include those that keep a partition offline.
@@ -142,6 +143,7 @@ class ClusterHosting:
         wal: WriteAheadLog,
         offloader: Offloader,
         prepare_log: Callable[[OwnedPartition], Awaitable[None]],
+        check_release: Callable[[Collection[OwnedPartition]], Awaitable[None]],
         stop_maintenance: Callable[[TopicPartition], bool],
         refresh_metadata: Callable[[], Awaitable[None]],
         remote_stats: RemoteStats,
@@ -152,6 +154,7 @@ class ClusterHosting:
         self._wal = wal
         self._offloader = offloader
         self._prepare_log = prepare_log
+        self._check_release = check_release
         self._stop_maintenance = stop_maintenance
         self._refresh_metadata = refresh_metadata
         self._remote_stats = remote_stats
@@ -353,7 +356,7 @@ class ClusterHosting:
         if self._is_closed:
             return
         image = self._context.image()
-        batches: defaultdict[tuple[_State, bool], list[_Slot]] = defaultdict(list)
+        batches: defaultdict[tuple[_State, bool, bool], list[_Slot]] = defaultdict(list)
         for tp in partitions:
             partition_image, slot = image.partition(tp), self._slots.get(tp)
             wanted_id = None
@@ -364,7 +367,8 @@ class ClusterHosting:
                     self._remove(slot)
                     slot = None
                 elif self._stop_serving(slot, image):
-                    batches[slot.state, _needs_object_store(slot)].append(slot)
+                    is_checked = slot.owned is not None and is_hydrated_before_serving(slot.owned)
+                    batches[slot.state, _needs_object_store(slot), is_checked].append(slot)
             if wanted_id is None:
                 self._forget_failures(tp)
                 self._end_opening(tp)
@@ -377,7 +381,7 @@ class ClusterHosting:
                     slot = self._slots[tp] = _Slot(wanted_id)
                     self._acquiring[slot] = None
                     self._should_acquire.set()
-        for (state, _), slots in batches.items():
+        for (state, _, _), slots in batches.items():
             self._tasks.spawn("release", self._drain(slots) if state is _State.DRAINING else self._release(slots))
 
     def _serve(self, slot: _Slot) -> None:
@@ -611,6 +615,7 @@ class ClusterHosting:
     async def _drain(self, slots: list[_Slot]) -> None:
         """Offload demoted partitions, which includes waiting for their commits, and release them."""
         draining = {slot: slot.owned for slot in slots if slot.owned is not None}
+        await self._check_release(draining.values())
         await self._offloader.offload(draining.values())
         # A partition that was served again meanwhile, and has new records, is left to the task of its next demotion.
         drained = [slot for slot in slots if slot.state is _State.DRAINING and not _needs_object_store(slot)]

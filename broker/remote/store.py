@@ -73,6 +73,8 @@ class ObjectStore:
         self._cluster_id: str | None = None
         self._is_claimed = False
         self._claim_error: str | None = None
+        self._errors: dict[str, str] = {}  # by kind of request
+        self._probed_kinds: tuple[str, ...] = ()
         self._claim_lock = asyncio.Lock()
         self._large_uploads = asyncio.Semaphore(MAX_LARGE_UPLOADS)
         self._untrimmed_bytes = 0
@@ -84,6 +86,8 @@ class ObjectStore:
         Args:
             cluster_id: The id of this cluster.
             is_shared: Whether other brokers may be uploading, so that only old partial objects count as abandoned.
+                A failed read or write then stays in `store_error` until a request of the same kind succeeds, which
+                the probes of a cluster member ensure.
 
         Raises:
             StoreRejected: The prefix has another owner, the bucket does not exist, or access is denied.
@@ -95,6 +99,7 @@ class ObjectStore:
         if self._is_claimed and cluster_id == self._cluster_id:
             return
         self._cluster_id, self._is_claimed = cluster_id, False
+        self._probed_kinds = ("read", "write") if is_shared else ()
         self._claim_error = self._stats.store_error = self._claim_error or f"{self.url} has not responded yet"
         try:
             async with self._claim_lock, self._request("use"):
@@ -156,7 +161,7 @@ class ObjectStore:
             else:
                 await run_step(upload.write(data))
             await run_step(upload.commit())
-            self._stats.store_error = None
+            self._record_outcome("write", None)
         except BaseException:
             abort = self._tasks.spawn("abort", self._abort(key, upload, step))
             if is_large:
@@ -259,6 +264,7 @@ class ObjectStore:
     @asynccontextmanager
     async def _request(self, action: str, *, can_be_missing: bool = False) -> AsyncIterator[None]:
         """Record the outcome of a request, and add the action and the URL to its error."""
+        kind = action.partition(" ")[0]
         try:
             try:
                 yield
@@ -269,9 +275,15 @@ class ObjectStore:
                 raise RemoteObjectMissing("the object does not exist") from None
         except RemoteStorageError as error:
             error.args = (f"cannot {action} {self.url}: {error}",)
-            self._stats.store_error = self._claim_error if isinstance(error, RemoteObjectMissing) else str(error)
+            self._record_outcome(kind, None if isinstance(error, RemoteObjectMissing) else str(error))
             raise
-        self._stats.store_error = self._claim_error
+        self._record_outcome(kind, None)
+
+    def _record_outcome(self, kind: str, error: str | None) -> None:
+        self._errors = {key: text for key, text in self._errors.items() if key != kind and key in self._probed_kinds}
+        if error is not None:
+            self._errors[kind] = error
+        self._stats.store_error = error or self._claim_error or next(iter(self._errors.values()), None)
 
     async def _abort(self, key: str, upload: ObjectUpload, step: Awaitable[object] | None) -> None:
         if step is not None:

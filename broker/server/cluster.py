@@ -21,6 +21,7 @@ from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.catalog.release_check import ReleaseCheck
 from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import SharedController
@@ -153,12 +154,15 @@ class ClusterMode:
             while_disk_blocked=while_disk_blocked,
             fails_stalled_dirs=True,  # so that other brokers can take over
         )
+        self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
+        self.release_check: ReleaseCheck = ReleaseCheck(context, self.compaction_uploader)
         self.health = ClusterHealth(
             context,
             membership=self.membership,
             host=self.host,
             wal=self.wal,
             offloader=self.offloader,
+            release_check=self.release_check,
             log_dirs=storage.logs.dirs,
         )
         self.controller: SharedController = SharedController(
@@ -180,7 +184,6 @@ class ClusterMode:
             health=self.health,
             is_balancing_enabled=runtime.static_resolver.get("auto.leader.rebalance.enable"),
         )
-        self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
         self.store_maintenance = StoreMaintenance(context, self.clock, lambda: self.membership.current)
         self.remote_monitor = RemoteTierMonitor(store=context.store, catalog=None, stats=self.remote_stats)
         self.cluster_monitor = ClusterMonitor(
@@ -206,6 +209,7 @@ class ClusterMode:
             wal=self.wal,
             offloader=self.offloader,
             prepare_log=self.hydrator.prepare_log,
+            check_release=lambda partitions: self.release_check.run(partitions),
             stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
             refresh_metadata=lambda: self.controller.refresh(),
             remote_stats=self.remote_stats,
@@ -468,11 +472,15 @@ class ClusterMode:
             await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _wait_until_handover_fails(self) -> None:
-        """Wait for the timeout, the end of the lease, or failing offloads, which keep partitions unavailable."""
-        max_failure_count = self.offloader.failure_count + HANDOVER_OFFLOAD_ATTEMPTS
+        """Wait for the timeout, the end of the lease, or failing releases, which keep partitions unavailable."""
+
+        def count_failures() -> int:
+            return self.offloader.failure_count + self.release_check.failure_count
+
+        max_failure_count = count_failures() + HANDOVER_OFFLOAD_ATTEMPTS
         with suppress(TimeoutError):
             async with timeout(self._runtime.config.shutdown_timeout_ms / 1000 * HANDOVER_TIMEOUT_FRACTION):
-                while self.context.writer.has_lease() and self.offloader.failure_count < max_failure_count:  # noqa: ASYNC110
+                while self.context.writer.has_lease() and count_failures() < max_failure_count:  # noqa: ASYNC110
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _end_writer(self) -> None:

@@ -112,7 +112,10 @@ class MonitoringServer:
 
     def _describe_readiness(self) -> str:
         reason = self._components.not_ready_reason
-        return self._components.lifecycle.current_phase if reason and self._is_secured() else reason
+        if not (reason and self._is_secured()):
+            return reason
+        phase = self._components.lifecycle.current_phase
+        return "writes are failing; see the console or the broker log" if phase == "running" else phase
 
     def _describe_problems(self) -> list[str]:
         problems = describe_storage_problems(self._components)

@@ -478,16 +478,10 @@ groups:
           description: "Copies are falling behind, so local disk usage grows."
           runbook: docs/how-to/alerts.md#odradekremotecopylagging
 
-  - name: odradek-cluster
+  # These fire within 30 s: a broker reports after at most 12 s, and is scraped every 15 s.
+  - name: odradek-cluster-availability
+    interval: 2s
     rules:
-      - alert: OdradekPostgresUnavailable
-        expr: odradek_cluster_postgres_available{job="odradek"} == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} cannot reach PostgreSQL"
-          description: "The broker accepts no records and coordinates no groups."
-          runbook: docs/how-to/alerts.md#odradekpostgresunavailable
       - alert: OdradekWritesFailing
         expr: odradek_cluster_writes_failing{job="odradek"} == 1
         labels: {severity: critical}
@@ -502,6 +496,17 @@ groups:
           summary: "{{ $labels.instance }} sees {{ $value }} offline partitions ({{ $labels.reason }})"
           description: "Their leaders cannot open them, so clients can neither produce nor consume."
           runbook: docs/how-to/alerts.md#odradekpartitionsunavailable
+
+  - name: odradek-cluster
+    rules:
+      - alert: OdradekPostgresUnavailable
+        expr: odradek_cluster_postgres_available{job="odradek"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach PostgreSQL"
+          description: "The broker accepts no records and coordinates no groups."
+          runbook: docs/how-to/alerts.md#odradekpostgresunavailable
       - alert: OdradekClockSkew
         expr: odradek_cluster_clock_skewed{job="odradek"} == 1
         labels: {severity: critical}

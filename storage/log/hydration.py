@@ -27,10 +27,11 @@ _temporary_file_numbers = itertools.count()
 
 def needs_hydration(log: PartitionLog) -> bool:
     """Return whether records that the broker itself must read are only in the remote tier."""
-    return not log.is_closed and _first_needed_offset(log.state) < log.state.segments.first().base_offset
+    return not log.is_closed and first_needed_offset(log.state) < log.state.segments.first().base_offset
 
 
-def _first_needed_offset(state: LogState) -> int:
+def first_needed_offset(state: LogState) -> int:
+    """Return the offset from which the broker itself reads the records of a log."""
     if state.needs_all_records:
         return state.offsets.log_start_offset
     return state.offsets.log_end_offset if state.delivery is None else state.delivery.watermark
@@ -155,7 +156,7 @@ def _select_sources(state: LogState, end_offset: int) -> list[RemoteSegment]:
     remote, size, offset = state.remote, 0, end_offset
     sources: list[RemoteSegment] = []
     assert remote is not None
-    first_offset = _first_needed_offset(state)
+    first_offset = first_needed_offset(state)
     while offset > first_offset and len(sources) < MAX_SOURCES and (source := remote.find(offset - 1)) is not None:
         size += source.size
         is_too_large = size > state.config.segment_bytes or end_offset - source.base_offset > MAX_RELATIVE_OFFSET

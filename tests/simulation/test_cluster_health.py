@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 
 import pytest
 
+from odradek.broker.cluster.catalog import release_check
+from odradek.broker.cluster.host import OfflineReason
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.errors import RemoteStorageError
 from odradek.storage.types import TopicPartition
 from tests.simulation.checks.liveness import TOPIC, Prober, read_health
 from tests.simulation.faults.health import DAY_MS
@@ -15,6 +19,8 @@ from tests.simulation.node import Node
 from tests.simulation.runner import Result
 from tests.simulation.runtime.store import STORE_HOST
 from tests.simulation.simulation import Simulation
+from tests.support import batches
+from tests.support.raw_client import produce_values
 from tests.support.wire import Struct
 
 pytestmark = pytest.mark.external
@@ -143,6 +149,114 @@ def test_a_move_that_fails_after_its_probes_is_undone_and_repeated(simulate: Cal
         await asyncio.sleep(10)
         assert await list_leaders(prober) == [2, 2]
         await prober.write(1)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("case", ["missing", "corrupt", "large", "shutdown", "upload fails"])
+def test_a_move_replaces_the_lost_objects_that_the_new_leader_needs(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    if case == "large":
+        monkeypatch.setattr(release_check, "MAX_FULL_CHECK_BYTES", 0)
+
+    async def scenario(simulation: Simulation) -> None:
+        prober = await start_cluster(simulation, {"odradek.cluster.checkpoint.interval.ms": "1000"})
+        store, write = simulation.store, simulation.store.write
+        await prober.client.create_topic("later", 2, {"delivery.mode": "scheduled"})
+        await prober.client.retry(lambda: prober.commit_offsets(1))
+        batch = batches.from_values("x", timestamp=simulation.now_ms() + 3_600_000)
+        for row in (await prober.describe(1, "later"))[0].partitions:
+            await prober.request(row.leader_id, "produce", 11, **produce_values("later", {row.partition_index: batch}))
+        await asyncio.sleep(3)
+        for key, position in simulation.database.query("SELECT object_key, data_position FROM odradek.segments"):
+            data, _ = store.objects.pop(key, (b"", 0))
+            if case == "corrupt":
+                write(key, data[: int(position)] + b"!" + data[int(position) + 1 :])
+
+        def reject_packs(key: str, data: bytes) -> None:
+            if key.startswith("packs/"):
+                raise RemoteStorageError("rejected")
+            write(key, data)
+
+        store.write = reject_packs if case == "upload fails" else write
+        if case == "shutdown":
+            simulation.nodes[1].terminate()
+        else:
+            rows = [{"partition_index": index, "replicas": [1]} for index in range(2)]
+            topics = [{"name": name, "partitions": rows} for name in ("later", "__consumer_offsets")]
+            assert not (await prober.request(1, "alter_partition_reassignments", 0, topics=topics)).error_code
+        await asyncio.sleep(3)
+        for _ in range(8):
+            await prober.list_end_offsets(1)
+            await asyncio.sleep(1)
+        store.write = write
+        await asyncio.sleep(10)
+        assert [row.leader_id for row in (await prober.describe(1, "later"))[0].partitions] == [1, 1]
+        await prober.list_end_offsets(1)
+        await prober.commit_offsets(1)
+
+    simulate(scenario)
+
+
+def test_successful_reads_do_not_hide_a_store_that_rejects_snapshots(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        properties = {"odradek.cluster.snapshot.interval.ms": "20000", "odradek.cluster.checkpoint.interval.ms": "1000"}
+        await start_cluster(simulation, properties, running_count=1)
+        await asyncio.sleep(3)
+        node = simulation.nodes[0]
+        simulation.store.write_statuses[node.host].append(503)
+        await asyncio.sleep(27)
+        for _ in range(60):
+            report = await read_health(node)
+            assert report.startswith("degraded") and "503" in report
+            await asyncio.sleep(0.2)
+        simulation.store.write_statuses.clear()
+        await asyncio.sleep(7)
+        assert not await read_health(node)
+
+    simulate(scenario)
+
+
+def test_a_report_that_keeps_changing_is_small_and_rarely_published(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        await start_cluster(simulation, {})
+        numbers = itertools.count()
+        simulation.nodes[0].broker._mode.host.find_offline = lambda: {
+            TopicPartition(TOPIC, 0): OfflineReason("open_failed", f"{next(numbers)} {'x' * 30_000}")
+        }
+        await asyncio.sleep(3)
+        assert next(numbers) < 10 and 0 < len(describe_problem(simulation.nodes[1], 0, 1)) < 2000
+
+    simulate(scenario)
+
+
+def test_a_reverted_report_has_a_new_digest(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        await start_cluster(simulation, {}, running_count=1)
+        query, digests = simulation.database.query, set()
+        for report in ("{}", '{"write_error": "full"}', "{}"):
+            query(f"SELECT odradek.publish_health(writer_id, '{report}') FROM odradek.members")
+            digests.add(query("SELECT digest FROM odradek.health_reports")[0][0])
+        assert len(digests) == 3
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("days", [8, -8])
+@pytest.mark.parametrize("machine", ["broker", "database"])
+def test_a_wrong_clock_neither_expires_nor_stops_snapshots(
+    simulate: Callable[..., Result], machine: str, days: int
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        properties = {**EAGER_RETENTION, "odradek.cluster.snapshot.interval.ms": "2000"}
+        await start_cluster(simulation, properties, running_count=1)
+        keys: set[str] = set()
+        for error_ms in (0, days * DAY_MS, 0):
+            (simulation.nodes[0] if machine == "broker" else simulation.database).clock_error_ms = error_ms
+            await asyncio.sleep(5)
+            previous, keys = keys, {key for key in simulation.store.objects if key.startswith("snapshots/")}
+            assert previous < keys
 
     simulate(scenario)
 

@@ -76,7 +76,7 @@ class GarbageCollector:
         database, store, image = self._context.database, self._context.store, self._context.image()
         await database.delete_removed_topics(image.topics_by_id, image.end_offset)
         await database.mark_garbage()
-        await delete_expired_snapshots(self._context)
+        await delete_expired_snapshots(self._context, self._clock.now_ms())
         while keys := await database.list_garbage(self._context.config.object_deletion_delay_ms, MAX_KEYS_PER_STEP):
             await record_deletion(self._context)
             # An imported segment of tiered storage has three objects, and counts as complete while it has a manifest.

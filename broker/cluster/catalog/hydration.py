@@ -36,7 +36,7 @@ from odradek.storage.errors import (
     RemoteStorageError,
     StorageFailure,
 )
-from odradek.storage.log.hydration import SegmentHydration, needs_hydration
+from odradek.storage.log.hydration import SegmentHydration, first_needed_offset, needs_hydration
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.layout import data_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
@@ -72,6 +72,18 @@ def _reading(source: RemoteSegment) -> Iterator[None]:
         yield
     except (RemoteObjectMissing, CorruptRemoteObject) as error:
         raise DamagedSegment(source, error) from None
+
+
+def is_hydrated_before_serving(owned: OwnedPartition) -> bool:
+    """Return whether a new leader must download records before it serves a partition."""
+    return owned.id.topic in COORDINATOR_TOPICS or owned.partition.log.config.is_scheduled
+
+
+def list_required_segments(owned: OwnedPartition) -> list[RemoteSegment]:
+    """Return the remote segments without which a new leader could not serve a partition."""
+    start_offset, end_offset = first_needed_offset(owned.partition.log.state), owned.offloaded_offset
+    is_required = start_offset < end_offset and is_hydrated_before_serving(owned)
+    return owned.remote.overlapping(start_offset, end_offset) if is_required else []
 
 
 class LogHydrator:
@@ -114,7 +126,7 @@ class LogHydrator:
             StorageFailure: The log directory has failed.
         """
         is_internal = owned.id.topic in COORDINATOR_TOPICS
-        if is_internal or owned.partition.log.config.is_scheduled:
+        if is_hydrated_before_serving(owned):
             self._in_progress.add(owned)
             await self._hydrate(owned, self._internal_slots if is_internal else self._scheduled_slots, is_opening=True)
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.catalog.release_check import ReleaseCheck
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
 from odradek.broker.cluster.errors import DatabaseUnavailable
@@ -23,7 +24,7 @@ from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.cluster.membership.watchdog import PROBE_TIMEOUT_S, probe
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.metadata.controller.base import PartitionProblem
-from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.types import TopicPartition
 
@@ -31,6 +32,7 @@ REPORT_INTERVAL_S: Final = 1.0
 MAX_COMMIT_S: Final = 10.0
 """Writes count as failing while a commit has been pending for longer."""
 MAX_REPORTED_MESSAGES: Final = 100
+MAX_MESSAGE_LENGTH: Final = 1000
 ROUND_REUSE_S: Final = 1.0
 """A series of moves shares one successful probe round for this long."""
 ROUND_TIMEOUT_S: Final = PROBE_TIMEOUT_S + 2
@@ -59,6 +61,7 @@ class ClusterHealth:
         host: ClusterHosting,
         wal: WriteAheadLog,
         offloader: Offloader,
+        release_check: ReleaseCheck,
         log_dirs: Collection[LogDir],
     ) -> None:
         self._context = context
@@ -67,6 +70,7 @@ class ClusterHealth:
         self._host = host
         self._wal = wal
         self._offloader = offloader
+        self._release_check = release_check
         self._log_dirs = log_dirs
         self._reports = {self._node_id: HealthReport()}  # by node id; this broker's may not be stored yet
         self._offline: dict[int, dict[TopicPartition, OfflineReason]] = {}
@@ -79,6 +83,7 @@ class ClusterHealth:
     def start(self) -> None:
         """Start the tasks, which end with those of the context."""
         self._membership.listeners.append(self._on_heartbeat)
+        self._context.tasks.spawn("health checks", self._run_checks())
         self._context.tasks.spawn("health reports", self._run_exchanges())
         self._context.tasks.spawn("probe rounds", self._run_probes())
 
@@ -103,7 +108,7 @@ class ClusterHealth:
     @property
     def write_error(self) -> str | None:
         """Why this broker cannot write, or None if it can."""
-        return next(filter(None, self.check_writes().values()), None)
+        return next((error[:MAX_MESSAGE_LENGTH] for error in self.check_writes().values() if error), None)
 
     def list_offline(self) -> Iterator[tuple[TopicPartition, OfflineReason]]:
         """Yield the partitions of the whole cluster that have a leader which does not serve them."""
@@ -123,7 +128,7 @@ class ClusterHealth:
 
     async def probe_self(self) -> str | None:
         """Return why this broker could not release or open a partition now, or None if it could."""
-        return self._offloader.last_error or await probe(self._context)
+        return self._offloader.last_error or self._release_check.error or await probe(self._context)
 
     async def probe_brokers(self, node_ids: Collection[int]) -> str | None:
         """Run `probe_self` on registered brokers, and return the first error. Waits at most ROUND_TIMEOUT_S."""
@@ -163,33 +168,33 @@ class ClusterHealth:
             self._needs_probe.clear()
             if (number := max(each.requested_round for each in self._reports.values())) > self._own.completed_round:
                 error = self.write_error or await self.probe_self()
-                self._update(self._own._replace(completed_round=number, probe_error=error))
+                self._update(
+                    self._own._replace(completed_round=number, probe_error=error and error[:MAX_MESSAGE_LENGTH])
+                )
+
+    async def _run_checks(self) -> None:
+        """Update this broker's report only at an interval, because every change makes all brokers read all reports."""
+        while True:
+            offline = self._offline[self._node_id] = self._host.find_offline()
+            self._update(self._own._replace(write_error=self.write_error, offline=_group(offline)))
+            await asyncio.sleep(REPORT_INTERVAL_S)
 
     async def _run_exchanges(self) -> None:
-        """Update this broker's report even while a call is pending, because its own responses use the report too."""
-        exchange = None
         while True:
+            await self._needs_exchange.wait()
             self._needs_exchange.clear()
-            offline = self._offline[self._node_id] = self._host.find_offline()
-            self._reports[self._node_id] = self._own._replace(write_error=self.write_error, offline=_group(offline))
-            text, digest = json.dumps(self._own._asdict()), self._membership.current.health_digest
-            has_changed = text != self._stored.get(self._node_id) or digest != self._digest
-            if has_changed and self._context.writer.has_lease() and (exchange is None or exchange.done()):
-                exchange = self._context.tasks.spawn("health exchange", self._exchange(text, digest))
-            with suppress(TimeoutError):
-                async with timeout(REPORT_INTERVAL_S):
-                    await self._needs_exchange.wait()
+            if self._context.writer.has_lease():
+                with suppress(DatabaseUnavailable):  # repeated after the next check
+                    await self._exchange()
 
-    async def _exchange(self, text: str, digest: int) -> None:
+    async def _exchange(self) -> None:
         database = self._context.database
-        with suppress(DatabaseUnavailable):  # repeated after the interval
-            if digest != self._digest:
-                self._apply(await database.read_health_reports())
-                self._digest = digest
-            if text != self._stored.get(self._node_id):
-                await database.publish_health_report(text)
-                self._stored[self._node_id] = text
-            self._needs_exchange.set()
+        if (digest := self._membership.current.health_digest) != self._digest:
+            self._apply(await database.read_health_reports())
+            self._digest = digest
+        if (text := json.dumps(self._own._asdict())) != self._stored.get(self._node_id):
+            await database.publish_health_report(text)
+            self._stored[self._node_id] = text
 
     def _apply(self, stored: dict[int, str]) -> None:
         for node_id in self._reports.keys() - stored.keys() - {self._node_id}:
@@ -199,7 +204,7 @@ class ClusterHealth:
                 fields = {name: value for name, value in json.loads(text).items() if name in HealthReport._fields}
                 report = self._reports[node_id] = HealthReport(**fields)
                 self._offline[node_id] = {
-                    TopicPartition(topic, index): OfflineReason(*reason)
+                    TopicPartition(topic, index): OfflineReason(*reason[:2])
                     for reason, topics in report.offline
                     for topic, indexes in topics.items()
                     for index in indexes
@@ -214,4 +219,4 @@ def _group(offline: Mapping[TopicPartition, OfflineReason]) -> list[tuple[Offlin
         is_listed = reason in groups or len(groups) < MAX_REPORTED_MESSAGES
         key = reason if is_listed else reason._replace(message="see the log of its leader")
         groups.setdefault(key, {}).setdefault(tp.topic, []).append(tp.partition)
-    return list(groups.items())
+    return [(key._replace(message=key.message[:MAX_MESSAGE_LENGTH]), topics) for key, topics in groups.items()]

@@ -154,8 +154,11 @@ async def _read_table(session: asyncpg.Connection, table: str, send: SendFrame) 
     await send(Frame(table, bytes(buffer)))
 
 
-async def delete_expired_snapshots(context: ClusterContext) -> None:
+async def delete_expired_snapshots(context: ClusterContext, now_ms: int) -> None:
     """Delete the snapshots that are older than odradek.cluster.snapshot.retention.ms, which releases their objects.
+
+    A snapshot's row must be old by PostgreSQL's clock, and its object by `now_ms`. One clock that is wrong, or was
+    wrong when the row was written, therefore expires nothing.
 
     Raises:
         DatabaseReplaced: A restore has begun a new generation.
@@ -167,9 +170,13 @@ async def delete_expired_snapshots(context: ClusterContext) -> None:
     if not (expired := [row["key"] for row in rows if row["is_expired"]]):
         return
     await check_generation(store, rows[0]["generation"])
+    stored = await list_snapshots(store)
+    recent = {s.key for s in stored if max(0, now_ms - s.modified_ms) < config.snapshot_retention_ms}
+    if not (expired := [key for key in expired if key not in recent]):
+        return
     # An upload can complete after its row has expired.
     known, oldest_time = {row["key"] for row in rows}, min(row["logical_time"] for row in rows)
-    late = [s.key for s in await list_snapshots(store) if s.key not in known and s.logical_time < oldest_time]
+    late = [s.key for s in stored if s.key not in known and s.logical_time < oldest_time]
     # A restore publishes its generation and then checks that its snapshot exists. The opposite order here ensures that
     # either the restore fails, or this database keeps the snapshot's objects.
     await store.delete([*expired, *late])

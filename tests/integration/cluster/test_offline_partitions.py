@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from tests.support import batches, cli
+from contextlib import closing
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
+from tests.support import batches, cli, tool_host
 from tests.support.cluster import TIMEOUT_S, ClusterFactory
 from tests.support.http_client import http_get
 from tests.support.raw_client import eventually, produce_values
 
 
+@pytest.mark.jvm
 def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> None:
     properties = {
         "odradek.cluster.wal.inline.bytes.per.second": "0",
@@ -35,7 +41,15 @@ def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> No
         output = cli.run("topics", "--describe", "--unavailable-partitions", bootstrap=broker.bootstrap)
         assert "Leader: none" in output and "\tOffline: " in output and reason in output
         eventually(lambda: reason in http_get(broker.http_port, "/").text, timeout_s=TIMEOUT_S)  # noqa: B023
-    path.write_bytes(content)
+    # Kafka's client must skip the tagged field. Consumers use Metadata, and wait for the partition.
+    options = "--bootstrap-server", brokers[0].bootstrap, "--describe", "--unavailable-partitions"
+    assert "Leader: none" in tool_host.run("kafka-topics", *options)
+    consumer = Consumer({"bootstrap.servers": brokers[0].bootstrap, "group.id": "g", "enable.auto.commit": False})
+    with closing(consumer):
+        consumer.assign([TopicPartition("a", 0, 0)])
+        assert consumer.poll(0.5) is None
+        path.write_bytes(content)
+        assert consumer.poll(TIMEOUT_S).value() == b"x"
     wait_for_offline_count(0)
     for broker in brokers:
         assert broker.stop() == 0

@@ -240,7 +240,8 @@ def test_partition_that_returns_before_its_release_is_served_again(cluster: Clus
         history.check_records(client)
 
 
-def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster: Cluster) -> None:
+def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
     with create_on(cluster, "pending", 1, delivery_mode="scheduled") as client:
         client.append("pending", batches.from_values("x", timestamp=int(time.time() * 1000) + 3_600_000))
         topic_id = client.topic("pending").topic_id
@@ -250,6 +251,7 @@ def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster:
         f"WHERE topic_id = decode('{bytes(topic_id).hex()}', 'hex')"
     )
     with pack_outage(cluster):  # a new leader must download the pending record first
+        cluster.restart(2)  # it would not release the partition voluntarily
         for node_id in (1, 2, 1):
             reassign(cluster, "pending", node_id)
             eventually(lambda: cluster.query(owner) == [[str(node_id)]], timeout_s=TIMEOUT_S)  # noqa: B023

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.cluster.host import MAX_OPENING_S
+from odradek.broker.cluster.membership.health import MAX_COMMIT_S, REPORT_INTERVAL_S
 from tests.integration.metrics.rule_cases import CASES, DURATION_MINUTES, HEALTHY, Case
 from tests.support.prometheus_server import promtool
 
@@ -47,6 +49,15 @@ def test_rule_has_severity_and_runbook(alert: str) -> None:
     assert "summary: " in block and "description: " in block
     assert f"runbook: docs/how-to/alerts.md#{alert.lower()}\n" in block
     assert f"\n### {alert}\n" in RUNBOOK
+
+
+@pytest.mark.parametrize("alert", ["OdradekWritesFailing", "OdradekPartitionsUnavailable"])
+def test_unavailability_fires_within_30_seconds(alert: str) -> None:
+    group = TEXT.partition(f"alert: {alert}")[0].rpartition("- name: ")[2]
+    scrape_config = (ROOT / "docker/cluster/kubernetes/podmonitor.yaml").read_text(encoding="utf-8")
+    evaluation_s, scrape_s = map(int, re.findall(r"interval: (\d+)s", group + scrape_config))
+    assert " for: " not in BLOCKS[alert]
+    assert max(MAX_OPENING_S + REPORT_INTERVAL_S, MAX_COMMIT_S) + scrape_s + evaluation_s < 30
 
 
 def test_runbook_has_no_stale_entries() -> None:

@@ -19,6 +19,7 @@ class Name(str):
 @pytest.mark.parametrize(("length", "is_kept"), [(249, True), (32_000, False)])
 async def test_impossible_topic_names_are_not_kept(length: int, is_kept: bool) -> None:
     unused = ("logs", "wal", "offloader", "prepare_log", "stop_maintenance", "refresh_metadata", "remote_stats")
+    unused += ("check_release",)
     host = ClusterHosting(Mock(), partitions=Mock(find=lambda tp: None), **dict.fromkeys(unused, Mock()))
     batch = build_batch([(None, b"v")], timestamp=0, producer_id=1, producer_epoch=0, base_sequence=0)
     name = Name("t" * length)
