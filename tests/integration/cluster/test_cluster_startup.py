@@ -76,9 +76,9 @@ def test_empty_store(cluster: Cluster, broker_factory: BrokerFactory, tmp_path: 
     assert not list(store.iterdir())
 
 
-def test_cache_of_another_cluster(cluster: Cluster, broker_factory: BrokerFactory) -> None:
+def test_cache_of_another_cluster(cluster: Cluster, broker_factory: BrokerFactory, tmp_path: Path) -> None:
     url = cluster.postgres.url(cluster.postgres.create_database())
-    broker = new_member(broker_factory, cluster, {"node.id": "1", POSTGRES_URL: url})
+    broker = new_member(broker_factory, cluster, {"node.id": "1", POSTGRES_URL: url, STORE_URL: tmp_path.as_uri()})
     copy_cache(cluster, broker)
     assert_rejected(broker, "are the cache of cluster")
 

@@ -58,7 +58,7 @@ async def add_segments(node: Node, partitions: list[OwnedPartition], count: int,
 
 
 async def stored_keys(node: Node) -> set[str]:
-    return {info.key async for info in node.store.list()} - {"cluster.json"}
+    return {info.key async for info in node.store.list()} - {"cluster.json", "last-deletion.json"}
 
 
 async def query(node: Node, statement: str) -> list[object]:
