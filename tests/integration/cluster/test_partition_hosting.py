@@ -92,6 +92,16 @@ def pack_outage(cluster: Cluster) -> Iterator[None]:
         hidden.rename(packs)
 
 
+@contextmanager
+def reserved_partitions(cluster: Cluster) -> Iterator[None]:
+    """Keep new leaders from acquiring their partitions, as a repair does."""
+    cluster.query("UPDATE odradek.partitions SET reserved_until = 'infinity'")
+    try:
+        yield
+    finally:
+        cluster.query("UPDATE odradek.partitions SET reserved_until = DEFAULT")
+
+
 def numbered(sequence: int, producer_id: int = 7, **options: object) -> bytes:
     return batches.from_values(
         str(sequence), producer_id=producer_id, producer_epoch=0, base_sequence=sequence, **options
@@ -187,8 +197,9 @@ def test_requests_wait_in_order_for_a_partition_that_is_being_opened(cluster: Cl
     create_on(cluster, "empty", 1).close()
     with create_on(cluster, "delayed", 1) as old, cluster.connect(2) as producer, cluster.connect(2) as consumer:
         old.append("delayed", numbered(0))
-        with store_outage(cluster):
+        with pack_outage(cluster):
             move(cluster, "empty", 2).close()  # it needs no upload
+        with reserved_partitions(cluster):
             reassign(cluster, "delayed", 2)
             set_configs(old, "delayed", message_timestamp_type="LogAppendTime")
             topics = [{"topic": "delayed", "partitions": [fetch_row(0, 1)]}]
