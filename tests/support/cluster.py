@@ -243,6 +243,12 @@ class Cluster:
         """Run SQL in the cluster's database and return the rows as text."""
         return self.postgres.query(statement, self.database)
 
+    def wait_for_snapshot(self) -> str:
+        """Return the name of a snapshot that has begun after this call."""
+        [[now]] = self.query("SELECT logical_time FROM odradek.cluster")
+        query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND logical_time > {now}"
+        return eventually(lambda: self.query(query), timeout_s=TIMEOUT_S)[0][0].removeprefix("snapshots/")
+
     def object_keys(self) -> set[str]:
         """Return the keys of all objects in the store."""
         if self.s3 is not None:

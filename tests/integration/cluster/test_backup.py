@@ -50,13 +50,6 @@ def read(cluster: Cluster, topic: str) -> list[bytes]:
     return [record.value for record in cluster.read_records(topic)]
 
 
-def wait_for_snapshot(cluster: Cluster) -> str:
-    """Return the name of a snapshot that has begun after this call."""
-    [[now]] = cluster.query("SELECT logical_time FROM odradek.cluster")
-    query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND logical_time > {now}"
-    return eventually(lambda: cluster.query(query), timeout_s=TIMEOUT_S)[0][0].removeprefix("snapshots/")
-
-
 def wait_for_offload(cluster: Cluster) -> None:
     eventually(lambda: not cluster.query("SELECT 1 FROM odradek.wal"), timeout_s=TIMEOUT_S)
 
@@ -88,13 +81,13 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
         producer = RawProducer(client, "id").init()
         assert producer.add_partitions("transactional", 0) == [0]
         producer.send("transactional", "first half")
-        chosen = wait_for_snapshot(cluster)
+        chosen = cluster.wait_for_snapshot()
         producer.send("transactional", "second half")
     append(cluster, "kept", "after")
     delete_topic(cluster, "deleted")
     eventually(lambda: cluster.query("SELECT 1 FROM odradek.objects WHERE last_snapshot > 0"), timeout_s=TIMEOUT_S)
     wait_for_offload(cluster)
-    later, old_url = wait_for_snapshot(cluster), cluster[1].properties[URL_KEY]
+    later, old_url = cluster.wait_for_snapshot(), cluster[1].properties[URL_KEY]
     epochs = [cluster.partitions("kept")[0].leader_epoch]
     assert "already holds" in run(cluster, "cluster restore", status=2)
     assert "stop all brokers" in run(cluster, "cluster restore", "--from-database", status=2)
@@ -117,7 +110,7 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
             assert producer.finish(commit=True) == ErrorCode.PRODUCER_FENCED
         assert RawProducer(producer.client, "id").init().producer_id > producer.producer_id + 1_000
     eventually(lambda: cluster.query("SELECT 1 FROM odradek.objects WHERE last_snapshot > 0"), timeout_s=TIMEOUT_S)
-    wait_for_snapshot(cluster)
+    cluster.wait_for_snapshot()
     cluster.kill(wipe=True)
     cluster[1].properties[URL_KEY] = old_url
     assert_startup_fails(cluster, "has been restored")
@@ -134,7 +127,7 @@ def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory:
     cluster.create_topic("t")
     append(cluster, "t", "only in the database")
     for _ in range(2):
-        wait_for_snapshot(cluster)
+        cluster.wait_for_snapshot()
     cluster.kill(wipe=True)
     replace_database(cluster)
     single_node = (f"--override={URL_KEY}=", "--override=remote.log.storage.system.enable=true")

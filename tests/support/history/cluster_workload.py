@@ -94,14 +94,14 @@ class ClusterWorkload(Workload):
             self._supervise()
             for path in journals.iterdir():
                 spec = self._specs[path.stem]
-                goal = {"once": "written", "consumer": "read"}.get(spec.kind, "committed")
+                goal = {"once": "written", "consumer": "read", "counters": "advanced"}.get(spec.kind, "committed")
                 for entry in read_events(path):
                     event, key = entry["event"], entry.get("value") or entry.get("transaction", "")
                     if event in ("writing", "began"):
                         started[key] = tuple(entry.get("partition", ()))
                     elif event == "written":
                         waiting.discard(started.get(key))
-                    if event == goal and (event == "read" or key in started):
+                    if event == goal and (event in ("read", "advanced") or key in started):
                         waiting.discard(spec.name)
 
     def _end_transactions(self, transactional_ids: list[str]) -> None:

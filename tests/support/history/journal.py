@@ -37,7 +37,7 @@ class Journal:
         self._sessions = 0
 
     def _append(self, event: str, **fields: Any) -> None:
-        os.write(self._file, (json.dumps({"event": event, **fields}) + "\n").encode())
+        os.write(self._file, (json.dumps({"event": event, "at": time.monotonic(), **fields}) + "\n").encode())
 
     # --- producer events
 
@@ -67,7 +67,7 @@ class Journal:
 
     def record_commit_request(self, transaction: str) -> None:
         """Record that a commit is about to be requested."""
-        self._append("committing", transaction=transaction, at=time.monotonic())
+        self._append("committing", transaction=transaction)
 
     def record_commit(self, transaction: str) -> None:
         """Record a confirmed commit."""
@@ -88,16 +88,34 @@ class Journal:
 
     def record_read(self, session: str, offset: int, value: str) -> None:
         """Record a consumed record."""
-        self._append("read", session=session, offset=offset, value=value, at=time.monotonic())
+        self._append("read", session=session, offset=offset, value=value)
+
+    # --- counters: state other than records that only increases, such as a committed offset
+
+    def record_advance_request(self, counter: str, number: int) -> None:
+        """Record that a counter is about to be set."""
+        self._append("advancing", counter=counter, number=number)
+
+    def record_advance(self, counter: str, number: int) -> None:
+        """Record that the change of a counter was acknowledged."""
+        self._append("advanced", counter=counter, number=number)
+
+
+def offset_counter(group: str, topic: str, partition: int) -> str:
+    """Return the name of the counter for a committed offset."""
+    return f"offset of {group} in {topic}-{partition}"
+
+
+def read_events(journal: Path) -> list[dict[str, Any]]:
+    """Return a journal's events. The last line of a client that was killed may be torn."""
+    return [json.loads(line) for line in journal.read_text(encoding="utf-8").split("\n")[:-1]]
 
 
 def load_history(journals: Iterable[Path]) -> History:
     """Merge client journals into a history. The caller adds the final logs."""
     history = History()
     for path in journals:
-        # The last line of a client that was killed may be torn.
-        complete_lines = path.read_text(encoding="utf-8").split("\n")[:-1]
-        _replay(history, [json.loads(line) for line in complete_lines])
+        _replay(history, read_events(path))
     return history
 
 

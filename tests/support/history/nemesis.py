@@ -11,12 +11,13 @@ import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.broker import BrokerProcess
 from tests.support.cluster import TIMEOUT_S, Cluster
 from tests.support.history.workload import SHORT_GROUP_TIMEOUTS
 from tests.support.ports import free_port
@@ -132,20 +133,22 @@ class Nemesis:
     Attributes:
         cluster: The brokers. Its `postgres` is the current primary.
         topic_ids: The topics that are being written. They identify commits on a database connection.
+        links: The proxies of each broker.
         stats: The number of injected faults by kind.
     """
 
-    def __init__(self, stack: ExitStack, directory: Path, s3: S3Location) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, s3: S3Location, properties: Mapping[str, str]) -> None:
         self._database = ReplicatedPostgres(stack)
         # Without cached bytecode, most of the time of a run is spent on restarts.
         bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": sys.pycache_prefix or str(directory / "pyc")}
-        self.cluster = cluster = Cluster(directory, self._database.primary, PROPERTIES, s3=s3, environment=bytecode)
+        environment = {} if BrokerProcess.should_fork else bytecode
+        self.cluster = cluster = Cluster(directory, self._database.primary, properties, s3=s3, environment=environment)
         self.topic_ids: list[bytes] = []
         self.stats: Counter[str] = Counter()
-        self._links: dict[int, Links] = {}
+        self.links: dict[int, Links] = {}
         for node_id in NODE_IDS:
             ports = (cluster.postgres.port, int(s3.endpoint.rpartition(":")[2]), free_port())
-            links = self._links[node_id] = Links(*(stack.enter_context(TcpProxy(port)) for port in ports))
+            links = self.links[node_id] = Links(*(stack.enter_context(TcpProxy(port)) for port in ports))
             store = s3._replace(endpoint=f"http://127.0.0.1:{links.store.port}")
             broker = cluster[cluster.add(BROKER_PROPERTIES[node_id], environment=store.environment, start=False)]
             listeners = f"PLAINTEXT://{broker.bootstrap},PEERS://127.0.0.1:"
@@ -243,23 +246,23 @@ class Nemesis:
 
     def cut_database(self, fault: Fault, rng: random.Random) -> None:
         """Cut a broker off from PostgreSQL until it has been fenced. Clients still reach it."""
-        with self._cut([self._links[fault.victim].database], rng):
+        with self._cut([self.links[fault.victim].database], rng):
             self._wait_until_fenced(fault)
             time.sleep(rng.uniform(0, 1))
 
     def cut_store(self, fault: Fault, rng: random.Random) -> None:
         """Cut a broker off from the object store."""
-        with self._cut([self._links[fault.victim].store], rng):
+        with self._cut([self.links[fault.victim].store], rng):
             time.sleep(rng.uniform(1, MAX_OUTAGE_S))
 
     def cut_peers(self, fault: Fault, rng: random.Random) -> None:
         """Make one broker, or every broker, unreachable for the others."""
-        with self._cut([self._links[node_id].peers for node_id in rng.choice(([fault.victim], NODE_IDS))], rng):
+        with self._cut([self.links[node_id].peers for node_id in rng.choice(([fault.victim], NODE_IDS))], rng):
             time.sleep(rng.uniform(1, MAX_OUTAGE_S))
 
     def lose_replies(self, fault: Fault, rng: random.Random) -> None:
         """Drop PostgreSQL's replies to several commits and offloads of a broker, and to a few other calls."""
-        proxy = self._links[fault.victim].database
+        proxy = self.links[fault.victim].database
         target = proxy.lost_reply_count + rng.randint(2, 6)
 
         def has_lost_enough() -> bool:
@@ -288,9 +291,15 @@ class Nemesis:
         time.sleep(rng.uniform(0.2, 2))
         self._database.promote()
         self.cluster.postgres = self._database.primary
-        for links in self._links.values():
+        for links in self.links.values():
             links.database.upstream_port = self._database.primary.port
         self._database.rebuild_standby()
+
+    def destroy(self) -> None:
+        """Kill all brokers, wipe their disks, and replace the database with an empty one."""
+        self.cluster.kill(wipe=True)
+        self._database.primary.query(f"DROP DATABASE {self.cluster.database} (FORCE)")
+        self._database.primary.query(f"CREATE DATABASE {self.cluster.database}")
 
 
 class FaultKind(NamedTuple):
@@ -344,7 +353,7 @@ def plan_steps(kinds: Sequence[str], rng: random.Random, *, max_overlap: int) ->
 
 
 @contextmanager
-def open_nemesis(directory: Path, s3: S3Location) -> Iterator[Nemesis]:
+def open_nemesis(directory: Path, s3: S3Location, properties: Mapping[str, str] = PROPERTIES) -> Iterator[Nemesis]:
     """Start PostgreSQL, its standby and three brokers, and stop them on exit."""
     with ExitStack() as stack:
-        yield Nemesis(stack, directory, s3)
+        yield Nemesis(stack, directory, s3, properties)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.support.history.actors.base import Actor, ActorOptions
+from tests.support.history.actors.counters import CounterActor
 from tests.support.history.actors.librdkafka import (
     GroupConsumer,
     IdempotentProducer,
@@ -19,6 +20,7 @@ ACTORS: dict[str, type[Actor]] = {
     "transactions": TransactionalProducer,
     "consumer": GroupConsumer,
     "transform": TransformActor,
+    "counters": CounterActor,
     "kafka-python-once": PythonProducer,
     "kafka-python-consumer": PythonConsumer,
     "aiokafka-transactions": AioProducer,

@@ -24,6 +24,7 @@ from tests.support.history.clients.confluent import (
 )
 from tests.support.history.epoch_bumps import DEBUG_CONTEXTS, EpochBumpDetector
 from tests.support.history.gate import Breakpoints
+from tests.support.history.journal import offset_counter
 from tests.support.history.model import Partition
 from tests.support.history.transform import Transformer
 
@@ -141,12 +142,16 @@ class GroupConsumer(ConsumerActor):
         )
 
     def commit(self) -> None:
+        group, native = self.settings["group"], self.consumer.native
         try:
             if self.settings.get("is_only_member"):
                 self._check_committed_offsets()
+                for tp in native.position(native.assignment()):
+                    self.journal.record_advance_request(offset_counter(group, tp.topic, tp.partition), tp.offset)
             for tp in self.consumer.commit():
                 if tp.error is None and tp.offset >= 0:
                     self._committed[tp.topic, tp.partition] = tp.offset
+                    self.journal.record_advance(offset_counter(group, tp.topic, tp.partition), tp.offset)
         except KafkaException as failure:
             if failure.args[0].fatal():
                 raise FatalClientError(str(failure)) from failure

@@ -8,6 +8,7 @@ from tests.support import batches
 from tests.support.history.actors.base import Actor, ActorOptions
 from tests.support.history.clients.base import TRANSACTION_TIMEOUT_MS, FatalClientError
 from tests.support.history.gate import Breakpoints
+from tests.support.history.journal import offset_counter
 from tests.support.history.model import Partition
 from tests.support.history.txn_v2_producer import NO_LEADER_ERRORS, REQUEST_TIMEOUT_S, RETRY_BACKOFF_S, TxnV2Producer
 from tests.support.raw_client import ConnectionClosed, RawClient
@@ -84,6 +85,7 @@ class TxnV2Actor(Actor):
         is_commit = self._run_transaction({(topic, 0): before + 1})
         after = self._producer.fetch_offset(self.options.name, (topic, 0))
         assert after == before + is_commit, f"the offset went from {before} to {after}, {is_commit=}"
+        self.journal.record_advance(offset_counter(self.options.name, topic, 0), after)
 
     def _run_transaction(self, offsets: dict[Partition, int]) -> bool:
         """Return whether the transaction has committed."""
@@ -98,6 +100,8 @@ class TxnV2Actor(Actor):
             if offsets:
                 self._producer.commit_offsets(self.options.name, offsets)
             if is_commit:
+                for partition, offset in offsets.items():
+                    self.journal.record_advance_request(offset_counter(self.options.name, *partition), offset)
                 self.journal.record_commit_request(name)
             self._producer.end(is_commit=is_commit)
         except AssertionError as failure:
