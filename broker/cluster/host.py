@@ -45,7 +45,7 @@ from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
-from odradek.storage.segment.names import MAX_TOPIC_LENGTH
+from odradek.storage.segment.names import COORDINATOR_TOPICS, MAX_TOPIC_LENGTH
 from odradek.storage.types import TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -356,7 +356,7 @@ class ClusterHosting:
         if self._is_closed:
             return
         image = self._context.image()
-        batches: defaultdict[tuple[_State, bool, bool], list[_Slot]] = defaultdict(list)
+        batches: defaultdict[tuple[_State, bool, bool, bool], list[_Slot]] = defaultdict(list)
         for tp in partitions:
             partition_image, slot = image.partition(tp), self._slots.get(tp)
             wanted_id = None
@@ -368,7 +368,10 @@ class ClusterHosting:
                     slot = None
                 elif self._stop_serving(slot, image):
                     is_checked = slot.owned is not None and is_hydrated_before_serving(slot.owned)
-                    batches[slot.state, _needs_object_store(slot), is_checked].append(slot)
+                    # Partitions that are released together wait for the slowest of them.
+                    batches[slot.state, _needs_object_store(slot), is_checked, tp.topic in COORDINATOR_TOPICS].append(
+                        slot
+                    )
             if wanted_id is None:
                 self._forget_failures(tp)
                 self._end_opening(tp)
@@ -381,7 +384,7 @@ class ClusterHosting:
                     slot = self._slots[tp] = _Slot(wanted_id)
                     self._acquiring[slot] = None
                     self._should_acquire.set()
-        for (state, _, _), slots in batches.items():
+        for (state, *_), slots in batches.items():
             self._tasks.spawn("release", self._drain(slots) if state is _State.DRAINING else self._release(slots))
 
     def _serve(self, slot: _Slot) -> None:
@@ -615,8 +618,8 @@ class ClusterHosting:
     async def _drain(self, slots: list[_Slot]) -> None:
         """Offload demoted partitions, which includes waiting for their commits, and release them."""
         draining = {slot: slot.owned for slot in slots if slot.owned is not None}
+        await self._offloader.offload(draining.values())  # first, because it may link WAL objects without reading them
         await self._check_release(draining.values())
-        await self._offloader.offload(draining.values())
         # A partition that was served again meanwhile, and has new records, is left to the task of its next demotion.
         drained = [slot for slot in slots if slot.state is _State.DRAINING and not _needs_object_store(slot)]
         for slot in drained:

@@ -82,9 +82,9 @@ logger: Final = logging.getLogger(__name__)
 
 HANDOVER_TIMEOUT_FRACTION: Final = 0.4
 """The part of the shutdown timeout for which a broker keeps serving while its partitions move."""
-DRAIN_S: Final = 2.0
+REDIRECT_S: Final = 2.0
 """Kafka's controlled shutdown also keeps a broker for about one heartbeat interval after its partitions have moved."""
-DRAIN_DEADLINE_FRACTION: Final = 0.3
+REDIRECT_DEADLINE_FRACTION: Final = 0.3
 """The part of the shutdown timeout after which draining ends early, so that the handover can complete."""
 HANDOVER_OFFLOAD_ATTEMPTS: Final = 3
 HANDOVER_POLL_INTERVAL_S: Final = 0.1
@@ -454,16 +454,18 @@ class ClusterMode:
                     logger.info("handover complete")
                     return
             logger.warning("handover incomplete; other brokers replay the write-ahead log")
+            if error := self.release_check.error:
+                logger.warning("the cache may hold the only copy; save log.dirs before a restart reason=%s", error)
         await self._end_writer()
 
     async def _move_partitions(self) -> None:
-        deadline_s = loop_time_s() + self._runtime.config.shutdown_timeout_ms / 1000 * DRAIN_DEADLINE_FRACTION
+        deadline_s = loop_time_s() + self._runtime.config.shutdown_timeout_ms / 1000 * REDIRECT_DEADLINE_FRACTION
         await self.leadership.hand_over()
         await self.host.wait_until_released()
-        await self._drain(min(deadline_s, loop_time_s() + DRAIN_S))
+        await self._redirect_clients(min(deadline_s, loop_time_s() + REDIRECT_S))
         await self.leadership.depart()
 
-    async def _drain(self, deadline_s: float) -> None:
+    async def _redirect_clients(self, deadline_s: float) -> None:
         """Stay in Metadata responses, and redirect clients to the other brokers, if there are any.
 
         A librdkafka producer hangs if its group coordinator leaves before returning NOT_COORDINATOR (its issue 5511).
@@ -472,15 +474,11 @@ class ClusterMode:
             await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _wait_until_handover_fails(self) -> None:
-        """Wait for the timeout, the end of the lease, or failing releases, which keep partitions unavailable."""
-
-        def count_failures() -> int:
-            return self.offloader.failure_count + self.release_check.failure_count
-
-        max_failure_count = count_failures() + HANDOVER_OFFLOAD_ATTEMPTS
+        """Wait for the timeout, the end of the lease, or failing offloads, which keep partitions unavailable."""
+        max_failure_count = self.offloader.failure_count + HANDOVER_OFFLOAD_ATTEMPTS
         with suppress(TimeoutError):
             async with timeout(self._runtime.config.shutdown_timeout_ms / 1000 * HANDOVER_TIMEOUT_FRACTION):
-                while self.context.writer.has_lease() and count_failures() < max_failure_count:  # noqa: ASYNC110
+                while self.context.writer.has_lease() and self.offloader.failure_count < max_failure_count:  # noqa: ASYNC110
                     await asyncio.sleep(HANDOVER_POLL_INTERVAL_S)
 
     async def _end_writer(self) -> None:

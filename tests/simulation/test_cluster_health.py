@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from odradek.broker.cluster.catalog import release_check
+from odradek.broker.cluster.catalog import packs, release_check
 from odradek.broker.cluster.host import OfflineReason
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import RemoteStorageError
@@ -19,6 +19,7 @@ from tests.simulation.node import Node
 from tests.simulation.runner import Result
 from tests.simulation.runtime.store import STORE_HOST
 from tests.simulation.simulation import Simulation
+from tests.simulation.workloads.records import read_log
 from tests.support import batches
 from tests.support.raw_client import produce_values
 from tests.support.wire import Struct
@@ -153,7 +154,9 @@ def test_a_move_that_fails_after_its_probes_is_undone_and_repeated(simulate: Cal
     simulate(scenario)
 
 
-@pytest.mark.parametrize("case", ["missing", "corrupt", "large", "shutdown", "upload fails"])
+@pytest.mark.parametrize(
+    "case", ["missing", "corrupt", "large", "shutdown", "upload fails", "shutdown and upload fails"]
+)
 def test_a_move_replaces_the_lost_objects_that_the_new_leader_needs(
     simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
@@ -179,9 +182,11 @@ def test_a_move_replaces_the_lost_objects_that_the_new_leader_needs(
                 raise RemoteStorageError("rejected")
             write(key, data)
 
-        store.write = reject_packs if case == "upload fails" else write
-        if case == "shutdown":
+        store.write = reject_packs if "upload fails" in case else write
+        if "shutdown" in case:
             simulation.nodes[1].terminate()
+            await asyncio.sleep(2)
+            store.write = write
         else:
             rows = [{"partition_index": index, "replicas": [1]} for index in range(2)]
             topics = [{"name": name, "partitions": rows} for name in ("later", "__consumer_offsets")]
@@ -195,6 +200,25 @@ def test_a_move_replaces_the_lost_objects_that_the_new_leader_needs(
         assert [row.leader_id for row in (await prober.describe(1, "later"))[0].partitions] == [1, 1]
         await prober.list_end_offsets(1)
         await prober.commit_offsets(1)
+
+    simulate(scenario)
+
+
+def test_a_move_replaces_a_lost_wal_object_that_its_offload_links(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        packs.LARGE_SEGMENT_BYTES = packs.MIN_LINKED_CHUNK_BYTES = 1  # the scenario has its own process
+        prober = await start_cluster(simulation, {"odradek.cluster.wal.inline.bytes.per.second": "0"})
+        await prober.client.create_topic("later", 1, {"delivery.mode": "scheduled"})
+        await asyncio.sleep(1)
+        leader_id = (await prober.describe(1, "later"))[0].partitions[0].leader_id
+        batch = batches.from_values("<pending>", timestamp=simulation.now_ms() + 5_000)
+        await prober.request(leader_id, "produce", 11, **produce_values("later", {0: batch}))
+        [key] = (key for key, (data, _) in simulation.store.objects.items() if b"<pending>" in data)
+        del simulation.store.objects[key]
+        simulation.nodes[leader_id - 1].terminate()
+        await asyncio.sleep(10)
+        records = await asyncio.wait_for(read_log(prober.client, ("later", 0), is_committed=True), 15)
+        assert [record.value for record in records] == [b"<pending>"]
 
     simulate(scenario)
 

@@ -17,6 +17,7 @@ from odradek.broker.cluster.catalog.hydration import MAX_BACKOFF_S, MIN_BACKOFF_
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.layout import read_index_range
@@ -28,21 +29,19 @@ MAX_CONCURRENT_SEGMENTS: Final = 16
 """Each holds up to CHUNK_BYTES in memory."""
 MAX_FULL_CHECK_BYTES: Final = 64 << 20
 """Partitions are unavailable during the check. Above this total, it reads only the last chunk in each object."""
+MAX_PARTIAL_CHECK_S: Final = 3.0
+"""Such a check also ends after this time, unless it has found damage."""
 
 
 class ReleaseCheck:
-    """Reads the required segments of demoted partitions, and replaces the unreadable ones.
-
-    Attributes:
-        failure_count: The passes that have left an unreadable segment.
-    """
+    """Reads the required segments of demoted partitions, and replaces the unreadable ones."""
 
     def __init__(self, context: ClusterContext, uploader: CompactionUploader) -> None:
         self._context = context
         self._uploader = uploader
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_SEGMENTS)
         self._errors: dict[RemoteSegment, str] = {}
-        self.failure_count = 0
+        self._unreadable_count = 0
 
     @property
     def error(self) -> str | None:
@@ -53,12 +52,15 @@ class ReleaseCheck:
         """Return once each required segment is readable, replaced or deleted. Retries without limit."""
         pending = {row: owned for owned in partitions for row in list_required_segments(owned)}
         is_full = sum(row.size for row in pending) <= MAX_FULL_CHECK_BYTES
-        backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
+        backoff, deadline_s = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S), loop_time_s() + MAX_PARTIAL_CHECK_S
+        unreadable_count = self._unreadable_count
 
         async def work(rows: Iterator[RemoteSegment]) -> None:
             for row in rows:
-                async with self._slots:
-                    error = await self._check(pending[row], row, is_full=is_full)
+                error = None
+                if is_full or self._unreadable_count > unreadable_count or loop_time_s() < deadline_s:
+                    async with self._slots:
+                        error = await self._check(pending[row], row, is_full=is_full)
                 if error is None:
                     del pending[row]
                     self._errors.pop(row, None)
@@ -69,7 +71,6 @@ class ReleaseCheck:
             rows, count = iter(list(pending)), min(len(pending), MAX_CONCURRENT_SEGMENTS)
             await asyncio.gather(*[self._context.tasks.spawn("release check", work(rows)) for _ in range(count)])
             if pending:
-                self.failure_count += 1
                 logger.warning("cannot release partitions segments=%d reason=%s", len(pending), self.error)
                 await backoff.sleep()
 
@@ -81,6 +82,7 @@ class ReleaseCheck:
 
         if not is_listed() or (error := await self._read(row, is_full=is_full)) is None or not is_listed():
             return None
+        self._unreadable_count += 1
         try:
             is_final = await self._uploader.upload_if_cached(owned, row)
         except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as failure:
