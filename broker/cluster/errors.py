@@ -22,7 +22,11 @@ class DatabaseRegressed(ClusterError, BrokerStopping):
     """Committed rows have vanished, as after the promotion of an asynchronous standby or the restore of a backup."""
 
 
-class DatabaseReplaced(ClusterError):
+class DatabaseOutdated(ClusterError):
+    """The object store has changes that the database lacks."""
+
+
+class DatabaseReplaced(DatabaseOutdated):
     """A restore has given the object store to another database."""
 
 

@@ -15,7 +15,6 @@ from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ClusterInfo, ensure_schema, upgrade_schema
-from odradek.broker.cluster.snapshots.format import SNAPSHOTS_PREFIX
 from odradek.broker.cluster.snapshots.generations import check_database_is_current
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
@@ -25,7 +24,7 @@ from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RemoteStorageError
-from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY
+from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, SNAPSHOTS_PREFIX
 
 logger: Final = logging.getLogger(__name__)
 
@@ -77,8 +76,9 @@ async def claim_store(
         owner = await store.get_owner()
         advice = "" if is_claimed else ". If the cluster's database is lost, run `odradek cluster restore`"
         if owner not in (None, cluster.cluster_id):
+            state = f"holds cluster {cluster.cluster_id}" if is_claimed else "is new"
             raise ClusterError(
-                f"{store.url} belongs to cluster {owner}, but the database holds cluster {cluster.cluster_id}; "
+                f"{store.url} belongs to cluster {owner}, but the database {state}; "
                 f"check odradek.object.store.url and odradek.cluster.postgres.url{advice}"
             )
         if owner is None and is_claimed:

@@ -22,14 +22,12 @@ from odradek import _platform
 from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRejected
 from odradek.broker.runtime.timeouts import timeout
 from odradek.storage.errors import RemoteObjectMissing, RemoteStorageError
-from odradek.storage.remote.layout import CLUSTER_KEY
+from odradek.storage.remote.layout import CLUSTER_KEY, SNAPSHOTS_PREFIX
 
 T = TypeVar("T")
 
 STAGING_PREFIX: Final = ".staging-"
 """Objects are written under such a name in the root directory, then renamed."""
-OBJECT_MODE: Final = 0o660
-"""Other users must not read objects, because cluster snapshots contain credentials."""
 SYNC_INTERVAL_BYTES: Final = 16 << 20
 """Limits the dirty pages of an upload, so that no fsync takes long."""
 MAX_THREADS: Final = 16
@@ -231,8 +229,9 @@ class _StagedFile:
 
     def _open(self) -> BinaryIO:
         if self._file is None:
+            mode = 0o660 if self._path.is_relative_to(SNAPSHOTS_PREFIX) else 0o666  # snapshots contain credentials
             with self._backend.open_root() as root:
-                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, OBJECT_MODE, dir_fd=root)  # noqa: TID251
+                descriptor = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=root)  # noqa: TID251
             self._file = os.fdopen(descriptor, "wb")
         return self._file
 

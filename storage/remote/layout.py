@@ -27,6 +27,7 @@ from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdP
 from odradek.storage.segment.names import is_valid_topic_name
 
 CLUSTER_KEY: Final = "cluster.json"
+SNAPSHOTS_PREFIX: Final = "snapshots"
 CLAIMS_PREFIX: Final = "claims/"
 TOPIC_DESCRIPTOR_NAME: Final = "topic.json"
 LOG_SUFFIX: Final = ".log"

@@ -49,7 +49,8 @@ CREATE OR REPLACE FUNCTION odradek.list_garbage(
 BEGIN
     PERFORM odradek.begin_operation(writer, operation, confirmed);
     RETURN QUERY SELECT key FROM odradek.objects
-    WHERE NOT EXISTS (SELECT FROM odradek.snapshots WHERE logical_time BETWEEN first_snapshot AND last_snapshot)
+    WHERE last_snapshot NOT IN (SELECT logical_time FROM odradek.snapshots)  -- implied by the next line, but faster
+      AND NOT EXISTS (SELECT FROM odradek.snapshots WHERE logical_time BETWEEN first_snapshot AND last_snapshot)
       AND unreferenced_at <= now() - delay_ms * interval '1 millisecond' LIMIT max_count;
 END $$;
 

@@ -21,9 +21,9 @@ import zstandard
 from odradek.broker.remote.store import ObjectStore
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.errors import CorruptRemoteObject
+from odradek.storage.remote.layout import SNAPSHOTS_PREFIX
 from odradek.storage.remote.metadata import ObjectRange
 
-SNAPSHOTS_PREFIX: Final = "snapshots"
 HEADER: Final = ":header"
 END: Final = ":end"
 FRAME_BYTES: Final = 1 << 20

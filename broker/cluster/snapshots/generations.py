@@ -14,7 +14,7 @@ from typing import Final
 import asyncpg
 
 from odradek.broker.cluster.context import ClusterContext
-from odradek.broker.cluster.errors import ClusterError, DatabaseReplaced
+from odradek.broker.cluster.errors import DatabaseOutdated, DatabaseReplaced
 from odradek.broker.cluster.snapshots.format import list_snapshots
 from odradek.broker.remote.store import ObjectStore
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
@@ -49,13 +49,12 @@ async def watch_generation(store: ObjectStore, generation: int) -> None:
 
 
 async def check_database_is_current(context: ClusterContext, generation: int) -> None:
-    """Raise ClusterError if the database has been replaced or is older than the store, or RemoteStorageError."""
-    database = context.database
+    """Raise DatabaseOutdated if the database has been replaced or is older than the store. Does not retry an outage."""
     await check_generation(context.store, generation)
     store_time = await read_store_time(context.store, generation)  # first, because running brokers advance both times
-    [row] = await database.read_durably(database.metadata_connection, "SELECT * FROM odradek.cluster")
+    [row] = await context.database.metadata_connection.fetch_once("SELECT * FROM odradek.cluster")
     if row.get("logical_time", 0) < store_time:  # `odradek cluster verify` accepts a schema without this column
-        raise ClusterError(
+        raise DatabaseOutdated(
             f"the database is older than {context.store.url}, as after restoring a backup, and may refer to deleted "
             "objects; run `odradek cluster restore` on an empty database to restore the latest snapshot, or "
             "`odradek cluster restore --from-database` to check this database and continue with it"

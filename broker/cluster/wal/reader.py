@@ -83,7 +83,7 @@ async def read_wal(
         CorruptWal: Some entries are damaged or missing. It is raised after the entries of all intact partitions.
         WriterFenced: This writer is fenced.
     """
-    sequence = 0
+    sequence, example = 0, ""
     damaged: set[PartitionKey] = set()
     deferred: set[PartitionKey] = set()
     while rows := await context.database.read_wal(source_writer_id, sequence, PAGE_BYTES):
@@ -120,13 +120,15 @@ async def read_wal(
                         continue
                     if data is None or compute_checksum(data) != entry.checksum:
                         damaged.add(key)
+                        example = item.key or "PostgreSQL"
                     elif key not in damaged:
                         yield _trim_entry(entry, data, wanted.get(key, 0))
         finally:
             for read in reads:
                 read.cancel()
     if damaged:
-        raise CorruptWal(f"the WAL of writer {source_writer_id:016x} has damaged or missing records", damaged)
+        message = f"the WAL of writer {source_writer_id:016x} has damaged or missing records, such as in {example}"
+        raise CorruptWal(message, damaged)
 
 
 def find_ranges(row: WalRow, wanted: Mapping[PartitionKey, int]) -> list[EntryRange]:

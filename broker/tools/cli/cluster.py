@@ -1,4 +1,4 @@
-"""`odradek cluster`: `cluster-id` as in kafka-cluster.sh, `describe`, and the offline migration commands."""
+"""`odradek cluster`: `cluster-id` as in kafka-cluster.sh, `describe`, and the migration and recovery commands."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from odradek.broker.client.cluster import NO_LEADER
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.topic_admin import fetch_partitions
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
 
 MIGRATION_ACTIONS = ("import", "export", "activate")
@@ -55,8 +56,8 @@ def run(arguments: Sequence[str]) -> int:
 def _describe(client: ClusterClient, *, as_json: bool) -> None:
     """Print the brokers and how many partitions each leads, counting the topics that the user may describe."""
     response = client.request(DescribeClusterRequest(include_fenced_brokers=True))
-    topics = client.fetch_metadata().topics.values()
-    leaders = Counter(partition.leader_id for topic in topics for partition in topic.partitions)
+    topics = fetch_partitions(client, list(client.fetch_metadata().topics))  # Metadata names an offline leader too
+    leaders = Counter(partition.leader for _, partitions in topics.values() for partition in partitions)
     brokers = [
         {
             "id": broker.broker_id,

@@ -6,7 +6,7 @@ import asyncio
 from argparse import Namespace
 from collections.abc import Sequence
 
-from odradek.broker.cluster.errors import ClusterError
+from odradek.broker.cluster.errors import DatabaseOutdated
 from odradek.broker.tools.cli.broker_options import add_broker_options
 from odradek.broker.tools.cli.migration import EXIT_CANNOT_MIGRATE, resolve_cluster_config, translate_errors
 from odradek.broker.tools.cli.options import CommandParser
@@ -34,7 +34,7 @@ def run(action: str, arguments: Sequence[str]) -> int:
     add_broker_options(parser)
     parser.add_argument("--topic", action="append", default=[], help=f"{action} only this topic (repeatable)")
     if action == "verify":
-        parser.add_argument("--download", action="store_true", help="also download and check all batches")
+        parser.add_argument("--download", action="store_true", help="also check all batches and the latest snapshot")
     else:
         parser.add_argument("--execute", action="store_true", help="make the changes instead of only listing them")
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
@@ -50,17 +50,18 @@ async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
     from odradek.broker.cluster.schema import FIRST_VERSION
     from odradek.broker.cluster.snapshots.generations import check_database_is_current
     from odradek.broker.tools.migration.session import connect, read_complete_cluster
-    from odradek.broker.tools.migration.verifier import ClusterVerifier, select_partitions
+    from odradek.broker.tools.migration.verifier import ClusterVerifier, check_latest_snapshot, select_partitions
 
     async with connect(resolver) as context:
         cluster, mismatch = await read_complete_cluster(context, FIRST_VERSION), ""
         try:
             await check_database_is_current(context, cluster.generation)
-        except ClusterError as error:
+        except DatabaseOutdated as error:
             mismatch = str(error)
         partitions = select_partitions(await load_image(context.database, cluster.cluster_id), options.topic)
         verifier = ClusterVerifier(context, ProgressBar, options.download)
         findings = [each for found in (await verifier.verify(partitions)).values() for each in found]
+        snapshot_error = await check_latest_snapshot(context.store, ProgressBar) if options.download else ""
     for partition, kind, description, offsets, _ in findings:
         if options.json:
             bounds = {"firstOffset": offsets[0], "lastOffset": offsets[-1]} if offsets else {}
@@ -68,15 +69,17 @@ async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
         else:
             print_changes([Change("error", str(partition), f"{description} [{kind}]", None, offsets)], as_json=False)
     stats = {"partitions": len(partitions), "segments": verifier.segment_count, "bytes": verifier.size_bytes}
-    error_count = len(findings) + bool(mismatch)
+    error_count = len(findings) + bool(mismatch) + bool(snapshot_error)
+    for kind, path, description in (("outdated", "database", mismatch), ("corrupt", "snapshots", snapshot_error)):
+        if description and options.json:
+            print_json({"type": "error", "kind": kind, "path": path, "what": description})
+        elif description:
+            print_lines([f"error: {path}: {description} [{kind}]"])
     if options.json:
-        if mismatch:
-            print_json({"type": "error", "kind": "outdated", "path": "database", "what": mismatch})
         print_json({"type": "summary", **stats, "errors": error_count})
     else:
         hint = "; put the objects back, or run `odradek cluster repair`" if findings else ""
         if mismatch:
-            print_lines([f"error: database: {mismatch} [outdated]"])
             hint = "; use the current database, or restore it from the object store with `odradek cluster restore`"
         print_lines([f"{', '.join(f'{count} {name}' for name, count in stats.items())}: {error_count} errors{hint}"])
     return EXIT_ERRORS_FOUND if error_count else 0

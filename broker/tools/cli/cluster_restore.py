@@ -88,6 +88,7 @@ async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int
         source = f"snapshot {snapshot.name} of {_format_time(snapshot)}" if snapshot else "the database"
         verb = "this was a dry run; would restore" if options.dry_run else "restored"
         damage = f"; {missing_count} objects are missing, so run `odradek cluster repair`" if missing_count else ""
+        print_lines([f"a restore stops all brokers that use {context.store.url} with another database"])
         print_lines([f"{verb} cluster {image.cluster_id} from {source}{damage}"])
     return EXIT_OBJECTS_MISSING if missing_count else 0
 

@@ -197,7 +197,7 @@ def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:
 
 
 def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_page: int) -> Iterator[TopicDescription]:
-    partitions = _fetch_partitions(client, names, max_partitions_per_page)
+    partitions = fetch_partitions(client, names, max_partitions_per_page)
     response = client.request(build_describe_configs(TOPIC_RESOURCE, names))
     for result in response.results:
         raise_for_error(result.error_code, result.error_message)
@@ -217,8 +217,8 @@ def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_pa
         )
 
 
-def _fetch_partitions(
-    client: ClusterClient, names: list[str], max_partitions_per_page: int
+def fetch_partitions(
+    client: ClusterClient, names: list[str], max_partitions_per_page: int = 2000
 ) -> dict[str, tuple[bytes, list[PartitionDescription]]]:
     """Return (topic id, partitions) by topic name.
 

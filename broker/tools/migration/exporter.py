@@ -211,7 +211,10 @@ class ClusterExport:
         transaction_log: TransactionLogReader,
     ) -> StoredPartition:
         """Return the rows of a repaired partition. The cluster later deletes the new objects as orphans."""
-        await check_store_is_current(context)
+        try:
+            await check_store_is_current(context)
+        except MigrationError as error:
+            raise MigrationError(f"{error}. To abandon the export, run `odradek cluster activate`") from None
         findings = (await ClusterVerifier(context, self._progress, download=True).verify([key])).get(key, [])
         if unfit := [each for each in findings if each.kind == "database"]:
             self._changes.append(Change("unrepaired", str(key), f"{unfit[0].description}; exported without records"))

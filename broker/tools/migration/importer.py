@@ -21,7 +21,6 @@ from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import EPOCH
 from odradek.broker.cluster.database import OffloadedState
 from odradek.broker.cluster.schema import ensure_schema
-from odradek.broker.cluster.snapshots.format import SNAPSHOTS_PREFIX
 from odradek.broker.cluster.snapshots.generations import (
     GENERATIONS_PREFIX,
     LAST_DELETION_KEY,
@@ -55,7 +54,7 @@ from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.log.cluster_state import encode_stored_state
-from odradek.storage.remote.layout import data_range, topic_descriptor_key
+from odradek.storage.remote.layout import SNAPSHOTS_PREFIX, data_range, topic_descriptor_key
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 
 MAX_PARTITIONS_PER_STEP: Final = 500

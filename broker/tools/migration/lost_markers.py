@@ -174,9 +174,8 @@ class WalTransactions:
         self.aborts: list[AbortedTxn] = []
         self.markers: dict[int, bytearray] = {}
         self.outcomes = TransactionOutcomes()
-        self._pending: dict[
-            int, bool
-        ] = {}  # whether to commit, by producer id, if no lost offset was left for a marker
+        # Whether to commit, by producer id, if no lost offset was left for a marker.
+        self._pending: dict[int, bool] = {}
 
     def list_open(self) -> list[ProducerStateEntry]:
         """Return the producers that have an open transaction."""

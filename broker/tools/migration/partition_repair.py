@@ -102,7 +102,7 @@ class PartitionRepair:
             await self._plan_wals(transaction_log)
         if is_transaction_log and (offset := self._find_loss_end()):
             # An outdated record could make the coordinator commit a later transaction of the same producer id.
-            self._report("removed", range(offset), "these transaction states may be outdated")
+            self._report("removed", range(offset), "these states may be outdated; their open transactions will hang")
             self._stored = self._stored._replace(log_start_offset=offset)
 
     def _find_loss_end(self) -> int:

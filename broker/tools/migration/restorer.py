@@ -56,7 +56,8 @@ _COUNT_MISSING: Final = """
     SELECT count(*), min(key) FROM odradek.objects o
     WHERE NOT EXISTS (SELECT FROM odradek.listed_objects l WHERE l.key = o.key AND l.size >= o.size) AND key IN (
         SELECT object_key FROM odradek.segments UNION ALL SELECT object_key FROM odradek.linked_objects
-        UNION ALL SELECT unnest(object_keys) FROM odradek.wal)
+        UNION ALL SELECT unnest(object_keys) FROM odradek.wal
+            WHERE writer_id IN (SELECT unnest(source_writers) FROM odradek.partitions))
 """
 _REGISTER_LISTED: Final = f"""
     INSERT INTO odradek.objects (key, size) SELECT key, size FROM odradek.listed_objects l

@@ -116,7 +116,10 @@ async def read_complete_cluster(context: ClusterContext, min_version: int = SCHE
     """Like `read_cluster`, but also raise MigrationError if the cluster has no metadata, or another object store."""
     cluster = await read_cluster(context.database, min_version)
     if not cluster.has_metadata:
-        raise MigrationError("the cluster has no metadata: it has never run, or its import is incomplete")
+        raise MigrationError(
+            "the database has no metadata: the cluster has never run, its import is incomplete, or it needs "
+            "`odradek cluster restore`"
+        )
     if await context.store.get_owner() != cluster.cluster_id:
         raise MigrationError(f"{context.store.url} is not the object store of cluster {cluster.cluster_id}")
     return cluster

@@ -24,7 +24,7 @@ from odradek.storage.segment.names import TRANSACTION_STATE_TOPIC
 
 
 class TransactionLogReader:
-    """Reads the transaction log while brokers may be offloading it. A damaged log proves nothing.
+    """Reads the transaction log while brokers may be offloading it. A damaged partition proves nothing.
 
     Attributes:
         repaired: Rows to use instead of those in the database, because an export does not commit its repairs.
@@ -41,7 +41,10 @@ class TransactionLogReader:
     async def get_outcomes(self) -> TransactionOutcomes:
         """Return the outcomes as of the first call."""
         if self._outcomes is None:
-            self._outcomes = await self._read_log() or TransactionOutcomes()
+            self._outcomes = await self._read_log(self._log_partitions)
+        if self._outcomes is None:
+            intact = [key for key in self._log_partitions if await self._read_log([key])]
+            self._outcomes = await self._read_log(intact) or TransactionOutcomes()
         return self._outcomes
 
     async def find_hanging(self) -> list[Change]:
@@ -54,8 +57,10 @@ class TransactionLogReader:
                 found += await self._list_open(keys := self._partitions[start : start + PARTITIONS_PER_STEP])
                 counter.advance(len(keys))
         # The log is read last, because a producer id is logged before it is used.
-        if not found or (outcomes := await self._read_log()) is None:
+        if not found:
             return []
+        if (outcomes := await self._read_log(self._log_partitions)) is None:
+            return [Change("unrepaired", TRANSACTION_STATE_TOPIC, "its damage prevents listing hanging transactions")]
         return [
             Change(
                 "unrepaired",
@@ -82,8 +87,8 @@ class TransactionLogReader:
                 first_offsets[key] = _find_first_offsets(rows)
         return [(key, *item) for key in keys for item in first_offsets.get(key, {}).items()]
 
-    async def _read_log(self) -> TransactionOutcomes | None:
-        """Return None if the log is damaged. The segments are listed last, so that an offload hides no record."""
+    async def _read_log(self, keys: Sequence[TopicIdPartition]) -> TransactionOutcomes | None:
+        """Return None if a partition is damaged. Segments are listed last, so that an offload hides no record."""
         store, outcomes = self._context.store, TransactionOutcomes()
 
         def add(data: memoryview, log_start_offset: int) -> None:
@@ -93,12 +98,12 @@ class TransactionLogReader:
                         if (value := record.value()) and (transaction := parse_value(value)):
                             outcomes.add(transaction)
 
-        stored = await self._read_rows(self._log_partitions)
+        stored = await self._read_rows(keys)
         async for key, data in self._scan_wals(stored):
             if data is None:
                 return None
             add(data, stored[key].log_start_offset)
-        stored = await self._read_rows(self._log_partitions)
+        stored = await self._read_rows(keys)
         if any(any(check_rows(key, rows)) for key, rows in stored.items()):
             return None
         segments = [segment for rows in stored.values() for segment in rows.segments]

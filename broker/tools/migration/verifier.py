@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -15,12 +16,14 @@ from odradek.broker.cluster.catalog.offloaded_state import read_state
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import StoredPartition
+from odradek.broker.cluster.snapshots.format import list_snapshots, read_frames
 from odradek.broker.cluster.wal.reader import CorruptWal
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.migration.salvage import read_index, scan_wal
 from odradek.broker.tools.migration.session import MigrationError
 from odradek.broker.tools.tiered.inventory import DAMAGE, DATA_CONCURRENCY, Progress, fetch_chunk, for_each
-from odradek.storage.errors import CorruptSnapshot
+from odradek.storage.errors import CorruptRemoteObject, CorruptSnapshot, RemoteObjectMissing
 from odradek.storage.remote.layout import read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.segment.names import COORDINATOR_TOPICS
@@ -38,6 +41,18 @@ class Damage(NamedTuple):
     offsets: range = range(0)
     """The offsets of the damaged segment or WAL entry, some of which may be intact."""
     segment_id: bytes = b""
+
+
+async def check_latest_snapshot(store: ObjectStore, progress: Progress) -> str:
+    """Return a description of the latest snapshot's damage, or an empty string. Raises RemoteStorageError."""
+    for snapshot in (await list_snapshots(store))[-1:]:
+        try:
+            with suppress(RemoteObjectMissing), progress("reading the latest snapshot", snapshot.size_bytes) as counter:
+                async for _ in read_frames(store, snapshot, counter.advance):
+                    pass
+        except CorruptRemoteObject as error:
+            return f"snapshot {snapshot.name} cannot be restored: {error}"
+    return ""
 
 
 def select_partitions(image: MetadataImage, topics: Collection[str]) -> list[TopicIdPartition]:

@@ -141,7 +141,9 @@ def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory:
     for damaged in (data[:-1], data[:500] + bytes([data[500] ^ 1]) + data[501:]):
         path.write_bytes(damaged)
         assert f"--snapshot {previous}" in run(cluster, "cluster restore", status=2)
+    assert not path.stat().st_mode & 0o007
     run(cluster, "cluster restore", "--snapshot", previous)
+    assert latest in run(cluster, "cluster verify", "--download", status=1)
     cluster.start()
     assert read(cluster, "t") == [b"only in the database"]
 

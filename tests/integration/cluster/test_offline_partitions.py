@@ -29,7 +29,7 @@ def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> No
     content = path.read_bytes()
     path.unlink()
     cluster.kill(cluster.leader_of("a"))
-    brokers, reason = list(cluster.running.values()), key.split("/")[1]  # the error names the writer
+    brokers, reason = list(cluster.running.values()), key
 
     def wait_for_offline_count(count: int) -> None:
         line = f'\nodradek_cluster_offline_partitions{{reason="open_failed"}} {count}'
@@ -41,6 +41,7 @@ def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> No
         output = cli.run("topics", "--describe", "--unavailable-partitions", bootstrap=broker.bootstrap)
         assert "Leader: none" in output and "\tOffline: " in output and reason in output
         eventually(lambda: reason in http_get(broker.http_port, "/").text, timeout_s=TIMEOUT_S)  # noqa: B023
+    assert "(1 without a leader)" in cli.run("cluster", "describe", bootstrap=brokers[0].bootstrap)
     # Kafka's client must skip the tagged field. Consumers use Metadata, and wait for the partition.
     options = "--bootstrap-server", brokers[0].bootstrap, "--describe", "--unavailable-partitions"
     assert "Leader: none" in tool_host.run("kafka-topics", *options)
