@@ -136,7 +136,7 @@ def test_broker_recovers_from_having_no_descriptors(broker_factory):
                 timeout_ms=30_000,
             )
             late = connect(broker)
-            other.send("produce", 9, **produce_values("t", {0: batches.from_values("v", codec=batches.ZSTD)}))
+            other.send("produce", 9, **produce_values("t", {0: batches.from_values("v", codec=batches.LZ4)}))
             other.expect_close()  # the compression library cannot be imported
             eventually(lambda: client.fetch("t", 0).error_code == ErrorCode.KAFKA_STORAGE_ERROR, what="failed fetch")
             eventually(lambda: "limit reached file.descriptors" in broker.log_text(), what="warning")
@@ -144,7 +144,7 @@ def test_broker_recovers_from_having_no_descriptors(broker_factory):
             resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, limits)
         assert admin.receive("create_topics", 7)[1].topics[0].error_code == 0
         with late:
-            assert late.append("new", batches.from_values("v", codec=batches.ZSTD)) == 0
+            assert late.append("new", batches.from_values("v", codec=batches.LZ4)) == 0
         assert client.append("t", record(3)) == 3
         assert len(batches.parse_records(client.fetch_all("t"))) == 4
     assert broker.stop() == 0
