@@ -29,10 +29,15 @@ MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 2.0
 PROGRESS_INTERVAL_S: Final = 10.0
 
-_LOCK_TABLES: Final = """
+_OWN_TABLES: Final = """
+    (SELECT relname AS tablename FROM pg_class WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r'
+        AND has_table_privilege(oid, 'SELECT')) own_tables
+"""
+"""Omits the tables that an administrator has put into the schema without granting access to them."""
+_LOCK_TABLES: Final = f"""
     SELECT string_agg(format('LOCK odradek.%I IN %s EXCLUSIVE MODE;', tablename,
         CASE tablename WHEN 'migrations' THEN 'ACCESS' ELSE 'SHARE UPDATE' END), '' ORDER BY tablename <> 'migrations')
-    FROM pg_tables WHERE schemaname = 'odradek'
+    FROM {_OWN_TABLES}
 """
 """Returns statements that wait for backups and interrupt autovacuum. Their locks block no call of a running broker."""
 _IS_FIRST_VERSION: Final = (
@@ -123,7 +128,7 @@ async def read_version(session: asyncpg.Connection) -> int:
 
 async def list_tables(session: asyncpg.Connection) -> list[str]:
     """Return the unqualified names of the schema's tables."""
-    query = "SELECT tablename FROM pg_tables WHERE schemaname = 'odradek' ORDER BY tablename"
+    query = f"SELECT tablename FROM {_OWN_TABLES} ORDER BY tablename"
     return [row[0] for row in await session.fetch(query)]
 
 

@@ -14,7 +14,7 @@ from odradek.broker.cluster.errors import ClusterError
 from odradek.storage.env.clock import boot_time_s
 from odradek.storage.remote.layout import make_segment_id
 
-_OBJECT_KEY: Final = re.compile(r"(?:wal|packs)/([0-9a-f]{16})/(\d{1,18})", re.ASCII)
+_OBJECT_KEY: Final = re.compile(r"(?:wal|packs)/([0-7][0-9a-f]{15})/(\d{1,18})", re.ASCII)
 
 
 class NewObject(NamedTuple):

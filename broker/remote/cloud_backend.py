@@ -27,7 +27,7 @@ from pathlib import Path  # noqa: TID251
 from typing import TYPE_CHECKING, Final
 
 import obstore
-from obstore.exceptions import AlreadyExistsError
+from obstore.exceptions import AlreadyExistsError, InvalidPathError
 from obstore.store import S3Store, from_url
 
 from odradek import _platform
@@ -217,6 +217,8 @@ def _translate_errors() -> Iterator[None]:
 
 def _classify_error(error: Exception) -> RemoteStorageError:
     """Return a one-line error. Never quote `error`: its URLs and response bodies may hold keys and signatures."""
+    if isinstance(error, InvalidPathError):
+        return StoreRejected("a key has a control character, `//` or a segment of dots; delete that foreign object")
     text = str(error)
     status = int(match[1]) if (match := _STATUS.search(text)) else None
     code = match[1] if (match := _ERROR_CODE.search(text)) else ""

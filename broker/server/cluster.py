@@ -313,7 +313,9 @@ class ClusterMode:
         listeners = build_network_config(self._runtime.static_resolver).listeners
         if self._runtime.authorizer is not None or any(each.uses_sasl or each.uses_tls for each in listeners):
             self.context.tasks.spawn("staleness", self._restart_when_metadata_is_stale())
-        self.context.tasks.spawn("generation", watch_generation(self.context.store, self._cluster.generation))
+        self.context.tasks.spawn(
+            "generation", watch_generation(self.context.store, self._cluster.generation, self._shutdown.fail)
+        )
         get = self._runtime.static_resolver.get
         self.store_maintenance.start(get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"))
 

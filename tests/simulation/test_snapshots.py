@@ -1,4 +1,4 @@
-"""Cluster snapshots that fail, or that expire during a restore."""
+"""Cluster snapshots that fail, and restores from a store that is damaged or changing."""
 
 from __future__ import annotations
 
@@ -63,20 +63,44 @@ def test_failed_snapshots_do_not_keep_later_objects(simulate: Callable[..., Resu
     simulate(scenario)
 
 
-def test_a_snapshot_that_expires_while_it_is_checked_stops_no_broker(simulate: Callable[..., Result]) -> None:
+@pytest.mark.parametrize("cause", ["expired", "another restore"])
+def test_an_overtaken_restore_stops_no_broker(simulate: Callable[..., Result], cause: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         simulation.create_cluster(PROPERTIES, size=1)
         await simulation.start_nodes()
         await fill_topic(simulation, Client(simulation, "client"), "t")
         objects, list_objects = simulation.store.objects, StoreBackend.list
 
-        def expire_and_list(backend: StoreBackend, prefix: str) -> AsyncIterator[ObjectInfo]:
-            if not prefix:
+        def change_and_list(backend: StoreBackend, prefix: str) -> AsyncIterator[ObjectInfo]:
+            if not prefix and cause == "expired":
                 del objects[max(key for key in objects if key.startswith("snapshots/"))]
+            elif not prefix:
+                simulation.store.write("generations/1", b"")
             return list_objects(backend, prefix)
 
-        with mock.patch.object(StoreBackend, "list", expire_and_list), pytest.raises(MigrationError, match="expired"):
+        with mock.patch.object(StoreBackend, "list", change_and_list), pytest.raises(MigrationError, match=cause):
             await destroy_and_restore(simulation)
-        assert not any(key.startswith("generations/") for key in objects)
+        assert {key for key in objects if key.startswith("generations/")} <= {"generations/1"}
+
+    simulate(scenario)
+
+
+def test_a_restore_ignores_foreign_tables_and_objects_and_describes_a_lost_owner(
+    simulate: Callable[..., Result],
+) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_cluster(PROPERTIES, size=1)
+        await simulation.start_nodes()
+        simulation.database.query("CREATE TABLE odradek.copy AS TABLE odradek.cluster")
+        for key in (f"snapshots/0-{'9' * 14}", f"generations/{'9' * 20}", f"wal/{'f' * 16}/1"):
+            simulation.store.write(key, b"")
+        await fill_topic(simulation, client := Client(simulation, "client"), "t")
+        assert simulation.nodes[0].is_started
+        del simulation.store.objects["cluster.json"]
+        with pytest.raises(MigrationError) as failure:
+            await destroy_and_restore(simulation)
+        simulation.store.write("cluster.json", str(failure.value).partition("content ")[2].encode())
+        await destroy_and_restore(simulation)
+        assert [record.value for record in await read_log(client, ("t", 0), is_committed=True)] == [b"t"]
 
     simulate(scenario)

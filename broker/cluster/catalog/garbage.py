@@ -17,6 +17,7 @@ from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.database import Membership
+from odradek.broker.cluster.errors import DatabaseReplaced
 from odradek.broker.cluster.snapshots.generations import record_deletion
 from odradek.broker.cluster.snapshots.snapshotter import delete_expired_snapshots
 from odradek.broker.cluster.writer import parse_object_key
@@ -67,7 +68,7 @@ class GarbageCollector:
             if self._collections_until_sweep <= 0:
                 await self.sweep()
                 self._collections_until_sweep = COLLECTIONS_PER_SWEEP
-        except RemoteStorageError as error:
+        except (RemoteStorageError, DatabaseReplaced) as error:  # after a restore, `watch_generation` stops the broker
             self.failure_count += 1
             logger.warning("cannot delete unused objects reason=%s", error)
 

@@ -29,10 +29,12 @@ END: Final = ":end"
 FRAME_BYTES: Final = 1 << 20
 """The most data in one frame."""
 READ_BYTES: Final = 8 << 20
+MAX_TIME_DIGITS: Final = 13
+"""Objects with longer numbers in their names were not written by a cluster, and are ignored."""
 
 _MAX_BODY_BYTES: Final = 2 << 20
 _FRAME_HEADER: Final = struct.Struct(">II")
-_KEY: Final = re.compile(rf"{SNAPSHOTS_PREFIX}/(\d{{1,14}})-(\d{{1,14}})", re.ASCII)
+_KEY: Final = re.compile(rf"{SNAPSHOTS_PREFIX}/(\d{{1,{MAX_TIME_DIGITS}}})-(\d{{1,{MAX_TIME_DIGITS}}})", re.ASCII)
 
 
 class Snapshot(NamedTuple):
@@ -104,6 +106,10 @@ async def read_frames(store: ObjectStore, snapshot: Snapshot, on_read: Callable[
         size, expected = _FRAME_HEADER.unpack(await read(_FRAME_HEADER.size))
         if not 0 < size <= _MAX_BODY_BYTES or (checksum := crc32c(body := await read(size), checksum)) != expected:
             raise CorruptRemoteObject("it has a wrong checksum")
-        encoded_name, _, data = zstandard.decompress(body).partition(b"\0")
-        name = encoded_name.decode()
+        try:
+            content = zstandard.ZstdDecompressor().stream_reader(body).read(_MAX_BODY_BYTES)
+        except zstandard.ZstdError:
+            raise CorruptRemoteObject("it cannot be decompressed") from None
+        encoded_name, _, data = content.partition(b"\0")
+        name = encoded_name.decode(errors="replace")
         yield Frame(name, data)

@@ -8,14 +8,15 @@ earlier is a backup, or a standby that was not current.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import asyncpg
 
 from odradek.broker.cluster.context import ClusterContext
-from odradek.broker.cluster.errors import DatabaseOutdated, DatabaseReplaced
-from odradek.broker.cluster.snapshots.format import list_snapshots
+from odradek.broker.cluster.errors import ClusterError, DatabaseOutdated, DatabaseReplaced
+from odradek.broker.cluster.snapshots.format import MAX_TIME_DIGITS, list_snapshots
 from odradek.broker.remote.store import ObjectStore
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.layout import decode_document, encode_document
@@ -28,7 +29,7 @@ CHECK_INTERVAL_S: Final = 10.0
 async def list_generations(store: ObjectStore) -> list[int]:
     """Return the generations that restores have begun, or raise RemoteStorageError."""
     names = [info.key.partition("/")[2] async for info in store.list(GENERATIONS_PREFIX)]
-    return [int(name) for name in names if name.isdecimal()]
+    return [int(name) for name in names if name.isdecimal() and len(name) <= MAX_TIME_DIGITS]
 
 
 async def check_generation(store: ObjectStore, generation: int) -> None:
@@ -40,12 +41,15 @@ async def check_generation(store: ObjectStore, generation: int) -> None:
         )
 
 
-async def watch_generation(store: ObjectStore, generation: int) -> None:
-    """Raise DatabaseReplaced after the next restore. Works without the database, which may be lost."""
-    while True:
-        await asyncio.sleep(CHECK_INTERVAL_S)
-        with suppress(RemoteStorageError):  # the store reports its failures
-            await check_generation(store, generation)
+async def watch_generation(store: ObjectStore, generation: int, on_replaced: Callable[[str], None]) -> None:
+    """Pass an error message to `on_replaced` after the next restore. Works without the database, which may be lost."""
+    try:
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            with suppress(RemoteStorageError):  # the store reports its failures
+                await check_generation(store, generation)
+    except DatabaseReplaced as error:
+        on_replaced(str(error))
 
 
 async def check_database_is_current(context: ClusterContext, generation: int) -> None:
@@ -91,6 +95,8 @@ async def begin_generation(session: asyncpg.Connection, store: ObjectStore) -> i
     are registered by now until those snapshots have expired.
     """
     store_time = max([await read_store_time(store), *await list_generations(store)])
+    if store_time > 0.9 * 10**MAX_TIME_DIGITS:  # the names of later snapshots could be too long
+        raise ClusterError(f"{store.url} has an object with the impossible time {store_time}; delete it")
     await session.execute("UPDATE odradek.cluster SET logical_time = greatest(logical_time, $1)", store_time)
     generation: int = await session.fetchval("SELECT odradek.advance_logical_time()")
     await session.execute("UPDATE odradek.cluster SET generation = logical_time, logical_time = logical_time + 1")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -30,7 +31,8 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.tools.migration.session import POSTGRES_URL_KEY, TOOL_NODE_ID, MigrationError
 from odradek.broker.tools.tiered.inventory import DAMAGE, Progress
-from odradek.storage.remote.layout import CLUSTER_KEY, decode_document
+from odradek.storage.errors import CorruptRemoteObject
+from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_document
 
 # Clients may know values that were assigned after the snapshot, or after an earlier restore. A restore therefore skips
 # this many values for its own generation, and for each other generation since the snapshot.
@@ -79,9 +81,15 @@ class RestoreSummary(NamedTuple):
 
 async def read_cluster_id(store: ObjectStore) -> str:
     """Return the id of the cluster that owns a store, or raise MigrationError or RemoteStorageError."""
-    if (cluster_id := await store.get_owner()) is None:
-        raise MigrationError(f"{store.url} has no {CLUSTER_KEY}; check odradek.object.store.url")
-    return cluster_id
+    if (cluster_id := await store.get_owner()) is not None:
+        return cluster_id
+    for snapshot in reversed(await list_snapshots(store)):
+        with suppress(*DAMAGE):
+            async for frame in read_frames(store, snapshot, lambda _: None):
+                with decode_document(frame.data) as header:
+                    content = encode_document({"cluster_id": header["cluster_id"]}).decode().strip()
+                raise MigrationError(f"{store.url} has lost {CLUSTER_KEY}; create it with the content {content}")
+    raise MigrationError(f"{store.url} has no {CLUSTER_KEY} and no snapshot; check odradek.object.store.url")
 
 
 @dataclass(frozen=True)
@@ -126,6 +134,7 @@ class DatabaseRestore:
         cluster_id, store_time = await read_cluster_id(store), await read_store_time(store)
         await session.execute(_BEGIN)
         await lock_schema(session)
+        generations = set(await list_generations(store))
         if self.keeps_database:
             await _check_stopped(session, cluster_id)
         else:
@@ -143,7 +152,9 @@ class DatabaseRestore:
             raise MigrationError(f"brokers of another database are changing {store.url}; stop them first")
         if not self.is_dry_run:
             await store.claim(cluster_id, is_shared=True)
+            await _check_generations(store, generations)
             await publish_generation(store, generation)
+            await _check_generations(store, generations | {generation})
             if snapshot is not None:  # `delete_expired_snapshots` explains why this is checked again
                 advice = "all brokers stop, so choose a later one, or return to the old database with --from-database"
                 await _check_retained(store, snapshot, advice)
@@ -228,6 +239,11 @@ class DatabaseRestore:
         return image
 
 
+async def _check_generations(store: ObjectStore, expected: set[int]) -> None:
+    if not expected.issuperset(await list_generations(store)):
+        raise MigrationError(f"another restore of {store.url} has run meanwhile; run this one again to replace it")
+
+
 async def _check_retained(store: ObjectStore, snapshot: Snapshot, advice: str) -> None:
     if all(each.key != snapshot.key for each in await list_snapshots(store)):
         raise MigrationError(f"snapshot {snapshot.name} has expired during the restore; {advice}")
@@ -277,8 +293,15 @@ async def _load_tables(session: asyncpg.Connection, frames: AsyncIterator[Frame]
             yield frame.data
             frame = await anext(frames)
 
-    while frame.name != END:
-        await session.copy_to_table(frame.name, schema_name="odradek", source=read_table(frame.name), format="binary")
+    remaining = set(await list_tables(session))
+    while (name := frame.name) != END:
+        if name in remaining:
+            remaining.remove(name)
+            await session.copy_to_table(name, schema_name="odradek", source=read_table(name), format="binary")
+        else:  # an administrator's table
+            frame = await anext(frames)
+    if remaining:
+        raise CorruptRemoteObject(f"it lacks the table {min(remaining)}")
     await session.execute(";".join(row["add"] for row in foreign_keys))
 
 

@@ -170,7 +170,7 @@ class Database:
         """Close all connections, and lose all data."""
         for relay in list(self.relays):
             relay.close()
-        self.query("DROP SCHEMA odradek CASCADE")
+        self.query("DROP SCHEMA IF EXISTS odradek CASCADE")
 
     def set_full(self, is_full: bool) -> None:
         """Reject or accept new WAL rows. As in a full tablespace, updates that fit into their page still succeed."""
