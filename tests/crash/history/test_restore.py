@@ -50,7 +50,7 @@ RESTORE_PROPERTIES = PROPERTIES | {
     "odradek.cluster.object.deletion.delay.ms": "500",
     "transaction.abort.timed.out.transaction.cleanup.interval.ms": "500",
 }
-MAINTENANCE_METRICS = ("cluster_merged_slices", "cluster_deleted_objects", "log_cleaner_removed_records")
+MAINTENANCE_METRICS = ("cluster_deleted_objects", "log_cleaner_removed_records")
 SUMS_TOPIC = "sums"
 
 
@@ -132,6 +132,13 @@ def check_sums(cluster: Cluster, min_count: int) -> int:
     return counts.total()
 
 
+def count_maintenance(cluster: Cluster) -> dict[str, int]:
+    scrapes = list(map(scrape, cluster.brokers.values()))
+    return {
+        name: int(sum(sum(each[f"odradek_{name}_total"].values()) for each in scrapes)) for name in MAINTENANCE_METRICS
+    }
+
+
 def restore(nemesis: Nemesis, rng: random.Random, interruption: str) -> float:
     """Restore the latest snapshot or the oldest of its generation, and return the monotonic time of its start."""
     cluster, store_link = nemesis.cluster, nemesis.links[1].store
@@ -157,7 +164,8 @@ def restore(nemesis: Nemesis, rng: random.Random, interruption: str) -> float:
             finally:
                 process.kill()
         store_link.heal()
-        nemesis.stats["killed restores"] += process.returncode < 0
+        assert process.returncode < 0, "the restore has ended before it was killed"
+        nemesis.stats["killed restores"] += 1
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 0 and json.loads(result.stdout)["snapshot"] == chosen, result
     return int(chosen.split("-")[1]) / 1000 - time.time() + time.monotonic()
@@ -193,12 +201,12 @@ def test_clients_continue_from_a_prefix(tmp_path: Path, s3_location: S3Location,
                     assert check_sums(cluster, input_count) == input_count
                     break
                 if not number:
-                    cluster.wait_for_snapshot()
-                time.sleep(rng.uniform(0, 3))
-                for metrics in map(scrape, cluster.brokers.values()):
-                    nemesis.stats.update(
-                        {n: int(sum(metrics[f"odradek_{n}_total"].values())) for n in MAINTENANCE_METRICS}
+                    eventually(
+                        lambda: all(count_maintenance(cluster).values()), timeout_s=PROGRESS_TIMEOUT_S, interval_s=0.5
                     )
+                cluster.wait_for_snapshot()
+                time.sleep(rng.uniform(0, 3))
+                nemesis.stats.update(count_maintenance(cluster))
                 nemesis.check_brokers()
                 nemesis.destroy()
                 workload.close()
