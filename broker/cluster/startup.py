@@ -109,7 +109,7 @@ async def claim_store(
 
 async def reject_outdated_database(context: ClusterContext, cluster: ClusterInfo) -> None:
     """Raise ClusterError if a restore has replaced the database, or if the database is older than the store."""
-    await _retry("the object store", partial(check_database_is_current, context, cluster.generation))
+    await _retry("PostgreSQL and the object store", partial(check_database_is_current, context, cluster.generation))
 
 
 async def _has_been_used(store: ObjectStore) -> bool:

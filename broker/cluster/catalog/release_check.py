@@ -49,11 +49,11 @@ class ReleaseCheck:
         return next(iter(self._errors.values()), None)
 
     async def run(self, partitions: Collection[OwnedPartition]) -> None:
-        """Return once each required segment is readable, replaced or deleted. Retries without limit."""
+        """Return once each required segment is readable, replaced, deleted or skipped. Retries without limit."""
         pending = {row: owned for owned in partitions for row in list_required_segments(owned)}
         is_full = sum(row.size for row in pending) <= MAX_FULL_CHECK_BYTES
         backoff, deadline_s = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S), loop_time_s() + MAX_PARTIAL_CHECK_S
-        unreadable_count = self._unreadable_count
+        unreadable_count, skipped = self._unreadable_count, list[RemoteSegment]()
 
         async def work(rows: Iterator[RemoteSegment]) -> None:
             for row in rows:
@@ -61,6 +61,8 @@ class ReleaseCheck:
                 if is_full or self._unreadable_count > unreadable_count or loop_time_s() < deadline_s:
                     async with self._slots:
                         error = await self._check(pending[row], row, is_full=is_full)
+                else:
+                    skipped.append(row)
                 if error is None:
                     del pending[row]
                     self._errors.pop(row, None)
@@ -73,6 +75,8 @@ class ReleaseCheck:
             if pending:
                 logger.warning("cannot release partitions segments=%d reason=%s", len(pending), self.error)
                 await backoff.sleep()
+        if skipped:
+            logger.info("no time to check all segments before a release skipped=%d", len(skipped))
 
     async def _check(self, owned: OwnedPartition, row: RemoteSegment, *, is_full: bool) -> str | None:
         """Return an error message if the catalog still lists an unreadable segment afterwards."""

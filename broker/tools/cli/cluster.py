@@ -56,7 +56,8 @@ def run(arguments: Sequence[str]) -> int:
 def _describe(client: ClusterClient, *, as_json: bool) -> None:
     """Print the brokers and how many partitions each leads, counting the topics that the user may describe."""
     response = client.request(DescribeClusterRequest(include_fenced_brokers=True))
-    topics = fetch_partitions(client, list(client.fetch_metadata().topics))  # Metadata names an offline leader too
+    # Metadata alone would count an offline partition for its leader.
+    topics = fetch_partitions(client, list(client.fetch_metadata().topics), skip_unknown=True)
     leaders = Counter(partition.leader for _, partitions in topics.values() for partition in partitions)
     brokers = [
         {

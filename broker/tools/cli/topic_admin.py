@@ -218,7 +218,7 @@ def _fetch_topics(client: ClusterClient, names: list[str], max_partitions_per_pa
 
 
 def fetch_partitions(
-    client: ClusterClient, names: list[str], max_partitions_per_page: int = 2000
+    client: ClusterClient, names: list[str], max_partitions_per_page: int = 2000, *, skip_unknown: bool = False
 ) -> dict[str, tuple[bytes, list[PartitionDescription]]]:
     """Return (topic id, partitions) by topic name.
 
@@ -230,6 +230,8 @@ def fetch_partitions(
         topics = list(client.fetch_metadata(names).topics.values())
     by_topic: dict[str, tuple[bytes, list[PartitionDescription]]] = {}
     for topic in topics:
+        if skip_unknown and topic.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+            continue
         raise_for_error(topic.error_code)
         _, partitions = by_topic.setdefault(topic.name, (topic.topic_id, []))
         partitions += [
