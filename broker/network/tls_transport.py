@@ -1,4 +1,4 @@
-"""The transport of SSL and SASL_SSL listeners (docs/design/adr/0024-tls.md). Imported only if there is one.
+"""The transport of SSL, SASL_SSL and HTTPS listeners (docs/design/adr/0024-tls.md). Imported only if there is one.
 
 OpenSSL never touches the socket. It receives one complete record at a time and returns one at a time, through memory
 buffers. This bounds the work of each call and keeps the buffers small, while a system call still moves many records.
@@ -114,13 +114,37 @@ class TlsTransport:
         self._connection = connection
         self._handshake = tasks.spawn("handshake", self._run_handshake(connection))
 
+    async def handshake(self, listener_name: str, first_steps: asyncio.Semaphore) -> bytes | None:
+        """Run the handshake in the caller's task. Unless it succeeds, close the socket and not the transport.
+
+        Args:
+            listener_name: Selects the TLS context.
+            first_steps: Replaces the acceptor's queue, so that the handshakes of Kafka clients cause no wait.
+
+        Returns:
+            The client's verified certificate in DER format, if it has sent one.
+
+        Raises:
+            OSError: The handshake has failed or timed out.
+        """
+        try:
+            async with timeout(self._acceptor.timeout_ms / 1000) as deadline:
+                await self._negotiate(listener_name, deadline, first_steps)
+        except ssl.SSLError:
+            with suppress(OSError):
+                self.socket.send(self._outgoing.read())
+            raise
+        finally:
+            self._acceptor.handshakes.pop(self, None)
+        return self._ssl.getpeercert(binary_form=True)
+
     async def _run_handshake(self, connection: Connection) -> None:
         context = connection.context
         acceptor, name, host = self._acceptor, context.listener.name, context.client_host
         self._is_at_eof = True  # unless the handshake succeeds
         try:
             async with timeout(acceptor.timeout_ms / 1000) as deadline:
-                principal = await self._negotiate(name, deadline)
+                principal = await self._find_principal(await self._negotiate(name, deadline, acceptor.first_steps))
         except (OSError, NoMatchingRule) as failure:
             self._set_ciphertext(_EMPTY)
             if self._handshake_bytes:  # otherwise it was a port probe
@@ -148,14 +172,16 @@ class TlsTransport:
         self._incoming = self._outgoing = ssl.MemoryBIO()
         vars(self).pop("_ssl", None)
 
-    async def _negotiate(self, listener_name: str, deadline: asyncio.Timeout) -> str | None:
-        """Complete the handshake, and return the principal if a certificate determines it."""
+    async def _negotiate(
+        self, listener_name: str, deadline: asyncio.Timeout, first_steps: asyncio.Semaphore
+    ) -> TlsListener:
+        """Complete the handshake, and return the listener's settings that it has used."""
         acceptor = self._acceptor
         await self._receive_record()
         # The queue is not the client's delay. If it counted, a long queue would leave no handshake time to finish.
         remaining_s = (deadline.when() or 0) - self._loop.time()
         deadline.reschedule(None)
-        async with acceptor.first_steps:
+        async with first_steps:
             deadline.reschedule(self._loop.time() + remaining_s)
             with suppress(BlockingIOError):
                 if not self.socket.recv(1, socket.MSG_PEEK):  # saves the signature for a client that has given up
@@ -176,7 +202,7 @@ class TlsTransport:
                 except BlockingIOError:
                     await self._wait(self._loop.add_writer, self._loop.remove_writer)
             if is_complete:
-                return await self._find_principal(listener)
+                return listener
             await self._receive_record()
             is_complete = await self._run_step()
 
@@ -244,19 +270,19 @@ class TlsTransport:
             self._loop.add_reader(self.socket, callback)
             self._schedule_notification()
 
-    def _has_input(self) -> bool:
+    def has_input(self) -> bool:
         """Return whether `recv_into` can make progress without the socket."""
         return self._has_plaintext or self._is_at_eof or _find_record_end(self._ciphertext, 0) > 0
 
     def _schedule_notification(self) -> None:
         """Report buffered input, which the event loop cannot see."""
-        if self._reader is not None and not self._is_notification_scheduled and self._has_input():
+        if self._reader is not None and not self._is_notification_scheduled and self.has_input():
             self._is_notification_scheduled = True
             self._loop.call_soon(self._notify)
 
     def _notify(self) -> None:
         self._is_notification_scheduled = False
-        if self._reader is not None and self._has_input():
+        if self._reader is not None and self.has_input():
             self._reader()
             self._schedule_notification()
 
@@ -271,7 +297,7 @@ class TlsTransport:
     def recv_into(self, target: memoryview, /) -> int:
         """Decrypt records into `target`. An invalid record counts as EOF, so that earlier requests are processed."""
         data = self._ciphertext
-        is_receiving = not self._has_input()
+        is_receiving = not self.has_input()
         if is_receiving:
             buffer, start = self._acceptor.buffer, len(data)
             size = len(target)

@@ -24,6 +24,9 @@ class Transport(Protocol):
     def set_reader(self, callback: Callable[[], None] | None) -> None:
         """Call `callback` in every event loop iteration in which there is input or EOF. None stops the calls."""
 
+    def has_input(self) -> bool:
+        """Return whether `recv_into` can make progress without the socket."""
+
     def recv_into(self, target: memoryview, /) -> int:
         """Receive bytes and return their number, or 0 at EOF."""
 
@@ -58,6 +61,10 @@ class PlaintextTransport:
             asyncio.get_running_loop().remove_reader(self.socket)
         else:
             asyncio.get_running_loop().add_reader(self.socket, callback)
+
+    def has_input(self) -> bool:
+        """Return False, because all input is in the socket."""
+        return False
 
     def sendfile(self, fd: int, position: int, size: int, /) -> int:
         """Send a file range without copying it."""

@@ -329,7 +329,12 @@ class Broker:
             sasl=network.sasl,
         )
         # The coordinators start after the ACLs have been published to the authorizer.
-        gate = HttpAccessControl(config=config, security=security, is_loaded=lambda: self._coordinators is not None)
+        gate = HttpAccessControl(
+            config=config,
+            security=security,
+            tls_acceptor=network.tls_acceptor,
+            is_loaded=lambda: self._coordinators is not None,
+        )
         return security, gate
 
     async def _close_http_and_executors(self) -> None:

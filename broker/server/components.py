@@ -361,7 +361,7 @@ class NetworkComponents:
             build_quota_config(runtime.static_resolver), config, runtime.clock.monotonic_ns, runtime.tasks
         )
         read_ahead_bytes = build_log_config(runtime.static_resolver, {}).read_ahead_max_bytes
-        tls_acceptor = _create_tls_acceptor(runtime, controller, config)
+        self.tls_acceptor = tls_acceptor = _create_tls_acceptor(runtime, controller, config)
         self.tls_listeners = None if tls_acceptor is None else tls_acceptor.listeners
 
         def on_read_failure(failure: StorageFailure) -> None:

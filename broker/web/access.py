@@ -7,20 +7,30 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from odradek.broker.monitoring.security import BASIC, BEARER, CERTIFICATE, BrokerSecurity
+from odradek.broker.network.memory import RequestMemory
+from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
 from odradek.broker.web.server import HttpError, HttpPeer, HttpUser, is_loopback
 from odradek.config.views import HTTP_LISTENER_NAME, HttpSecurityConfig
+from odradek.storage.limits import ResourceLimit
+
+if TYPE_CHECKING:
+    from odradek.broker.network.tls_transport import TlsAcceptor
 
 MAX_PENDING_LOGINS = 24
 """Logins that are being checked or delayed. It is below the server's connection limit, to leave room for probes."""
 MAX_PENDING_LOGINS_PER_HOST = 8
+
+_TLS_HANDSHAKE_RECORD = b"\x16"
 
 
 class HttpAccessControl:
@@ -30,9 +40,19 @@ class HttpAccessControl:
         config: The HTTP security settings.
         security: The broker's users, certificates, authorizer and audit log.
         is_loaded: Returns whether the credentials and ACLs have been loaded.
+        tls_acceptor: None if no listener uses TLS.
     """
 
-    def __init__(self, *, config: HttpSecurityConfig, security: BrokerSecurity, is_loaded: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        *,
+        config: HttpSecurityConfig,
+        security: BrokerSecurity,
+        is_loaded: Callable[[], bool],
+        tls_acceptor: TlsAcceptor | None = None,
+    ) -> None:
+        self._tls_acceptor = tls_acceptor
+        self._first_handshake_steps = asyncio.Semaphore(1)
         self._config = config
         self._security = security
         self._audit = security.audit
@@ -40,16 +60,20 @@ class HttpAccessControl:
         self._pending_logins: Counter[str] = Counter()  # by host
         self._password_lock = asyncio.Lock()  # PBKDF2 may use one thread of the pool that also serves Kafka requests
 
-    def get_tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for a new connection, or None if TLS is disabled or its stores are not loaded yet."""
-        return self._security.get_http_tls_context()
-
-    def record_handshake_failure(self, host: str, error: OSError) -> None:
-        """Audit a rejected client certificate. Other errors, such as a disconnect, are not login attempts."""
-        if isinstance(error, ssl.SSLCertVerificationError):
+    async def open_transport(self, sock: socket.socket, host: str) -> tuple[Transport, HttpPeer]:
+        """See `HttpGate`. TLS is unavailable until its stores are loaded."""
+        acceptor, context = self._tls_acceptor, self._security.get_http_tls_context()
+        if acceptor is None or context is None or await _peek(sock) != _TLS_HANDSHAKE_RECORD:
+            return PlaintextTransport(sock), HttpPeer(host)
+        transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()))  # bounded by MAX_CONNECTIONS
+        try:
+            certificate = await transport.handshake(HTTP_LISTENER_NAME, self._first_handshake_steps)
+        except ssl.SSLCertVerificationError as error:  # other errors, such as a disconnect, are not login attempts
             self._audit.record_failed_login(
                 listener=HTTP_LISTENER_NAME, mechanism=CERTIFICATE, host=host, reason=error.verify_message
             )
+            raise
+        return transport, HttpPeer(host, is_tls=True, certificate=certificate)
 
     async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
         """Return the user who sent a request.
@@ -142,6 +166,17 @@ class HttpAccessControl:
                 except AuthenticationError as failure:
                     reason = str(failure)
         raise AuthenticationError(reason)
+
+
+async def _peek(sock: socket.socket) -> bytes:
+    """Wait for the client's first byte, and return it without consuming it."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock.fileno())
+    return sock.recv(1, socket.MSG_PEEK)
 
 
 def _parse_basic(value: str) -> tuple[str, str]:

@@ -4,28 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 import struct
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import partial
+from time import perf_counter  # noqa: TID251 - HTTP is not simulated
 
 import tornado.platform.asyncio  # noqa: F401  (otherwise Tornado imports it on the event loop)
 from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
 from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
-from tornado.iostream import IOStream, SSLIOStream, StreamClosedError, UnsatisfiableReadError
+from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
 from tornado.log import gen_log
 
+from odradek.broker.network.transport import Transport
+
 _Response = tuple[str, dict[str, str], bytes]
-Responder = Callable[[bool, bytes | None, str, str, Mapping[str, str], bytes | None], Awaitable[_Response]]
+Responder = Callable[[str, str, Mapping[str, str], bytes | None], Awaitable[_Response]]
 """Returns the status, headers and body of a response.
 
-Its arguments are whether the client uses TLS, its verified certificate, and the request's method, target, headers and
-body. The body is None if it is too large.
+Its arguments are the request's method, target, headers and body. The body is None if it is too large.
 """
 
-_TLS_HANDSHAKE_RECORD = b"\x16"
+READ_BYTES = 1024
+"""Small, because input can consist of TLS records or HTTP chunks of one byte each."""
+DISCARD_BYTES = 64 * 1024
+"""Input that is dropped before a close. Any more causes a reset, which can destroy the response."""
+READ_SLICE_S = 0.0005
+"""The time after which a connection stops reading until the next event loop iteration."""
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
 # because an application that embeds the broker may use Tornado too.
@@ -33,46 +38,28 @@ _is_broker_connection = ContextVar("is_broker_connection", default=False)
 gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connection.get())
 
 
-async def serve_request(
-    sock: socket.socket,
-    respond: Responder,
-    max_header_bytes: int,
-    max_body_bytes: int,
-    tls_context: ssl.SSLContext | None,
-) -> None:
+async def serve_request(transport: Transport, respond: Responder, max_header_bytes: int, max_body_bytes: int) -> None:
     """Read a request, send the response and close the socket.
 
     Run this coroutine in its own task, because it sets a context variable. Cancel the task to disconnect the client.
 
     Args:
-        sock: The accepted socket.
+        transport: The connection, after any TLS handshake.
         respond: Produces the response.
         max_header_bytes: Size limit of the request's header.
         max_body_bytes: Size limit of a POST request's body. A larger one is discarded, so that the client gets to
             read the error. Tornado rejects a much larger one without reading it.
-        tls_context: If given, clients may use TLS.
 
     Raises:
-        OSError: The client disconnected, or the TLS handshake failed.
+        OSError: The client disconnected.
     """
     _is_broker_connection.set(True)
-    stream: IOStream
-    if tls_context is not None and await _peek(sock) == _TLS_HANDSHAKE_RECORD:
-        tls_socket = tls_context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        stream = _TlsClientStream(tls_socket, max_buffer_size=8 * max_header_bytes, ssl_options=tls_context)
-    else:
-        stream = _ClientStream(sock, max_buffer_size=8 * max_header_bytes)
-    with closing(stream):
-        certificate = None
-        if isinstance(stream, _TlsClientStream):
-            certificate = await stream.handshake()
+    with closing(_ClientStream(transport, max_buffer_bytes=8 * max_header_bytes)) as stream:
         parameters = HTTP1ConnectionParameters(
             no_keep_alive=True, max_header_size=max_header_bytes, max_body_size=16 * max_body_bytes
         )
         connection = HTTP1Connection(stream, is_client=False, params=parameters)
-        delegate = _RequestDelegate(
-            connection, partial(respond, isinstance(stream, SSLIOStream), certificate), max_body_bytes
-        )
+        delegate = _RequestDelegate(connection, respond, max_body_bytes)
         try:
             await connection.read_response(delegate)  # on a server, this reads a request
             if delegate.response_task is not None:
@@ -82,36 +69,44 @@ async def serve_request(
                 await asyncio.wait([delegate.response_task])
 
 
-async def _peek(sock: socket.socket) -> bytes:
-    """Wait for the client's first byte, and return it without consuming it."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(sock.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(sock.fileno())
-    return sock.recv(1, socket.MSG_PEEK)
-
-
 class _ClientStream(IOStream):
+    """Reads in time slices. Tornado and OpenSSL would otherwise block the event loop for as long as input arrives."""
+
+    def __init__(self, transport: Transport, max_buffer_bytes: int) -> None:
+        super().__init__(transport.socket, max_buffer_size=max_buffer_bytes, read_chunk_size=READ_BYTES)
+        self._transport = transport
+        self._slice_end_s: float | None = None
+
+    def read_from_fd(self, buf: bytearray | memoryview) -> int | None:
+        if self._slice_end_s is None:
+            self._slice_end_s = perf_counter() + READ_SLICE_S
+            asyncio.get_running_loop().call_soon(self._end_slice)
+        # Input that the transport has buffered must be read now, because it does not make the socket readable.
+        with suppress(BlockingIOError):
+            while self._transport.has_input() or perf_counter() < self._slice_end_s:
+                with suppress(BlockingIOError):
+                    return self._transport.recv_into(memoryview(buf))
+                if not self._transport.has_input():
+                    self.socket.recv(1, socket.MSG_PEEK)  # raises unless more of a TLS record has arrived
+        return None
+
+    def _end_slice(self) -> None:
+        self._slice_end_s = None
+
+    def write_to_fd(self, data: memoryview) -> int:
+        return self._transport.send(data)
+
     def close_fd(self) -> None:
         if self.error is not None:
             self.error.__traceback__ = None  # its frames would keep the response in a reference cycle
         with suppress(OSError):
             if isinstance(self.error, UnsatisfiableReadError):  # headers too large; Tornado sends no response
-                self.socket.send(b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n")
+                self._transport.send(b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n")
             elif self.writing():  # reset the connection so that the kernel also discards its unsent data
                 self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.socket.recv(DISCARD_BYTES)
+        self._transport.close()
         super().close_fd()
-
-
-class _TlsClientStream(_ClientStream, SSLIOStream):
-    async def handshake(self) -> bytes | None:
-        """Complete the TLS handshake and return the client's verified certificate, if it sent one."""
-        await self.wait_for_handshake()
-        if self.closed():
-            raise StreamClosedError
-        return self.socket.getpeercert(binary_form=True)
 
 
 class _RequestDelegate(HTTPMessageDelegate):
@@ -120,7 +115,7 @@ class _RequestDelegate(HTTPMessageDelegate):
     def __init__(
         self,
         connection: HTTP1Connection,
-        respond: Callable[[str, str, Mapping[str, str], bytes | None], Awaitable[_Response]],
+        respond: Responder,
         max_body_bytes: int,
     ) -> None:
         self._connection = connection

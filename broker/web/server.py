@@ -18,8 +18,9 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from ipaddress import IPv6Address, ip_address
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
+from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import (
     ANONYMOUS_PRINCIPAL,
@@ -31,9 +32,6 @@ from odradek.broker.security.acl import (
     Permission,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
-
-if TYPE_CHECKING:
-    import ssl
 
 logger = logging.getLogger(__name__)
 
@@ -150,11 +148,8 @@ HttpRoutes = Mapping[str, HttpHandler]
 class HttpGate(Protocol):
     """Secures a server. It sees every request before a handler does."""
 
-    def get_tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for a new connection, or None if TLS is disabled."""
-
-    def record_handshake_failure(self, host: str, error: OSError) -> None:
-        """Report a connection that failed before its request was read."""
+    async def open_transport(self, sock: socket.socket, host: str) -> tuple[Transport, HttpPeer]:
+        """Complete the TLS handshake of a new connection, if its client begins one, or raise OSError."""
 
     async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
         """Return the user who sent a request with this path and Authorization header, or raise HttpError."""
@@ -290,19 +285,17 @@ class HttpServer:
                 self._is_tornado_imported = True
         from odradek.broker.web.connection import serve_request
 
-        tls_context = None if self._gate is None else self._gate.get_tls_context()
-        try:
-            await serve_request(sock, partial(self._respond, sock, host), MAX_HEADER_BYTES, MAX_BODY_BYTES, tls_context)
-        except OSError as error:  # the client disconnected, or its TLS handshake failed
+        transport: Transport = PlaintextTransport(sock)
+        peer = HttpPeer(host)
+        with suppress(OSError):  # the client disconnected, or its TLS handshake failed
             if self._gate is not None:
-                self._gate.record_handshake_failure(host, error)
+                transport, peer = await self._gate.open_transport(sock, host)
+            await serve_request(transport, partial(self._respond, sock, peer), MAX_HEADER_BYTES, MAX_BODY_BYTES)
 
     async def _respond(
         self,
         sock: socket.socket,
-        host: str,
-        is_tls: bool,
-        certificate: bytes | None,
+        peer: HttpPeer,
         method: str,
         target: str,
         headers: Mapping[str, str],
@@ -310,7 +303,7 @@ class HttpServer:
     ) -> tuple[str, dict[str, str], bytes]:
         self._cancel_client_timeout(sock)
         try:
-            response = await self._dispatch(HttpPeer(host, is_tls, certificate), method, target, headers, request_body)
+            response = await self._dispatch(peer, method, target, headers, request_body)
         except HttpError as error:
             response = text_response(str(error), error.status)
         except Exception:

@@ -7,6 +7,7 @@ import json
 import socket
 import ssl
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from tests.support.http_client import HttpResult, basic, http_get
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient, eventually
 from tests.support.sasl import plain_jaas_config
+from tests.support.tls_records import RecordEncoder
 from tests.support.tokens import TokenIssuer
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")
@@ -170,6 +172,24 @@ def test_stalled_and_malformed_handshakes_do_not_block_probes(secured: HttpsBrok
     finally:
         for connection in connections:
             connection.close()
+
+
+@pytest.mark.parametrize(("count", "is_served"), [(1, True), (100, False)])
+def test_a_flood_of_key_updates_closes_the_connection(
+    secured: HttpsBroker, tmp_path: Path, count: int, is_served: bool
+) -> None:
+    context, response = ssl.create_default_context(cadata=secured.authority.certificate_pem), b""
+    context.keylog_filename = tmp_path / "keys"
+    with (
+        socket.create_connection((secured.host, secured.http_port), timeout=30) as raw,
+        context.wrap_socket(raw.dup(), server_hostname=secured.host) as connection,
+        suppress(ConnectionError, ssl.SSLEOFError),
+    ):
+        encoder = RecordEncoder(tmp_path / "keys")
+        updates = b"".join(encoder.key_update() for _ in range(count))
+        raw.sendall(updates + encoder.record(b"GET /healthz HTTP/1.0\r\nPadding: %s\r\n\r\n" % (b"x" * 10_000)))
+        response = connection.recv(100)
+    assert response.startswith(b"HTTP/1.1 200") == is_served
 
 
 def test_pages_follow_acl_changes(secured: HttpsBroker, admin: RawClient) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import random
 import socket
 import ssl
-import struct
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -14,9 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA384
-from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from odradek.broker.network import tls_transport
 from odradek.broker.network.connection import Connection, ConnectionResources
@@ -28,6 +24,7 @@ from odradek.broker.security.tls import create_client_context, create_server_con
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
+from tests.support.tls_records import RecordEncoder
 from tests.support.waiting import settle, wait_until
 from tests.unit.broker.network.test_connection import EchoDispatcher, FakePageLoader, frame
 
@@ -227,29 +224,6 @@ async def test_the_broker_closes_with_close_notify(server: Server) -> None:
     client = await Client(server).handshake()
     await client.send(frame(b"hello"), frame(b"close"))
     assert await client.receive(100) == frame(b"hello")
-
-
-class RecordEncoder:
-    """Encrypts TLS 1.3 records (RFC 8446), because the ssl module cannot send KeyUpdate."""
-
-    def __init__(self, keylog: Path) -> None:
-        (line,) = (line for line in keylog.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC_SECRET_0"))
-        self.secret, self.sequence = bytes.fromhex(line.split()[2]), 0
-
-    def derive(self, label: bytes, size: int) -> bytes:
-        info = struct.pack(">HB", size, 6 + len(label)) + b"tls13 " + label + b"\0"
-        return HKDFExpand(SHA384(), size, info).derive(self.secret)
-
-    def record(self, content: bytes, content_type: bytes = b"\x17") -> bytes:
-        header = b"\x17\x03\x03" + struct.pack(">H", len(content) + 17)
-        nonce = (int.from_bytes(self.derive(b"iv", 12)) ^ self.sequence).to_bytes(12)
-        self.sequence += 1
-        return header + AESGCM(self.derive(b"key", 32)).encrypt(nonce, content + content_type, header)
-
-    def key_update(self) -> bytes:
-        record = self.record(b"\x18\0\0\1\1", b"\x16")
-        self.secret, self.sequence = self.derive(b"traffic upd", 48), 0
-        return record
 
 
 async def test_key_updates_work_but_a_flood_closes_the_connection(server: Server, tmp_path: Path) -> None:
