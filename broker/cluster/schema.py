@@ -30,14 +30,14 @@ MAX_BACKOFF_S: Final = 2.0
 PROGRESS_INTERVAL_S: Final = 10.0
 
 _OWN_TABLES: Final = """
-    (SELECT relname AS tablename FROM pg_class WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r'
-        AND has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'UPDATE')) own_tables
+    (SELECT oid, relname AS tablename FROM pg_class WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r'
+        AND has_table_privilege(oid, 'SELECT')) own_tables
 """
-"""Omits the tables that an administrator has put into the schema without granting full access to them."""
+"""Omits the tables that an administrator has put into the schema without granting access to them."""
 _LOCK_TABLES: Final = f"""
     SELECT string_agg(format('LOCK odradek.%I IN %s EXCLUSIVE MODE;', tablename,
         CASE tablename WHEN 'migrations' THEN 'ACCESS' ELSE 'SHARE UPDATE' END), '' ORDER BY tablename <> 'migrations')
-    FROM {_OWN_TABLES}
+    FROM {_OWN_TABLES} WHERE tablename = 'migrations' OR has_table_privilege(oid, 'UPDATE')
 """
 """Returns statements that wait for backups and interrupt autovacuum. Their locks block no call of a running broker."""
 _IS_FIRST_VERSION: Final = (
