@@ -68,14 +68,14 @@ class BrokerSecurity:
         """Return whether a client certificate is the only way to log in to the HTTP server."""
         return self.uses_https and self._get_client_auth(HTTP_LISTENER_NAME) == "required"
 
-    def get_http_tls_context(self) -> ssl.SSLContext | None:
-        """Return the HTTP server's current TLS context, or None if there is none."""
+    def get_https_listener(self) -> TlsListener | None:
+        """Return the HTTP server's current TLS settings, or None if there are none."""
         listener = self.tls.get(HTTP_LISTENER_NAME) if self.uses_https else None
         if listener is None:
             return None
         if listener.context.verify_mode == ssl.CERT_REQUIRED:  # probes have no certificate, so the login checks for it
             listener.context.verify_mode = ssl.CERT_OPTIONAL
-        return listener.context
+        return listener
 
     def map_certificate(self, certificate: bytes) -> str:
         """Return the principal of an HTTP client's verified DER certificate, or raise AuthenticationError."""

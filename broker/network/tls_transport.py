@@ -114,11 +114,11 @@ class TlsTransport:
         self._connection = connection
         self._handshake = tasks.spawn("handshake", self._run_handshake(connection))
 
-    async def handshake(self, listener_name: str, first_steps: asyncio.Semaphore) -> bytes | None:
+    async def handshake(self, listener: TlsListener, first_steps: asyncio.Semaphore) -> bytes | None:
         """Run the handshake in the caller's task. Unless it succeeds, close the socket and not the transport.
 
         Args:
-            listener_name: Selects the TLS context.
+            listener: Has the TLS context.
             first_steps: Replaces the acceptor's queue, so that the handshakes of Kafka clients cause no wait.
 
         Returns:
@@ -129,7 +129,7 @@ class TlsTransport:
         """
         try:
             async with timeout(self._acceptor.timeout_ms / 1000) as deadline:
-                await self._negotiate(listener_name, deadline, first_steps)
+                await self._negotiate(lambda: listener, deadline, first_steps)
         except ssl.SSLError:
             with suppress(OSError):
                 self.socket.send(self._outgoing.read())
@@ -144,7 +144,8 @@ class TlsTransport:
         self._is_at_eof = True  # unless the handshake succeeds
         try:
             async with timeout(acceptor.timeout_ms / 1000) as deadline:
-                principal = await self._find_principal(await self._negotiate(name, deadline, acceptor.first_steps))
+                listener = await self._negotiate(lambda: acceptor.listeners[name], deadline, acceptor.first_steps)
+                principal = await self._find_principal(listener)
         except (OSError, NoMatchingRule) as failure:
             self._set_ciphertext(_EMPTY)
             if self._handshake_bytes:  # otherwise it was a port probe
@@ -173,7 +174,7 @@ class TlsTransport:
         vars(self).pop("_ssl", None)
 
     async def _negotiate(
-        self, listener_name: str, deadline: asyncio.Timeout, first_steps: asyncio.Semaphore
+        self, get_listener: Callable[[], TlsListener], deadline: asyncio.Timeout, first_steps: asyncio.Semaphore
     ) -> TlsListener:
         """Complete the handshake, and return the listener's settings that it has used."""
         acceptor = self._acceptor
@@ -191,7 +192,7 @@ class TlsTransport:
                 if not oldest.expired():
                     oldest.reschedule(0)
             acceptor.handshakes[self] = deadline
-            listener = acceptor.listeners[listener_name]
+            listener = get_listener()
             self._ssl = listener.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
             is_complete = await self._run_step()
         while True:

@@ -62,12 +62,12 @@ class HttpAccessControl:
 
     async def open_transport(self, sock: socket.socket, host: str) -> tuple[Transport, HttpPeer]:
         """See `HttpGate`. TLS is unavailable until its stores are loaded."""
-        acceptor, context = self._tls_acceptor, self._security.get_http_tls_context()
-        if acceptor is None or context is None or await _peek(sock) != _TLS_HANDSHAKE_RECORD:
+        acceptor, listener = self._tls_acceptor, self._security.get_https_listener()
+        if acceptor is None or listener is None or await _peek(sock) != _TLS_HANDSHAKE_RECORD:
             return PlaintextTransport(sock), HttpPeer(host)
         transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()))  # bounded by MAX_CONNECTIONS
         try:
-            certificate = await transport.handshake(HTTP_LISTENER_NAME, self._first_handshake_steps)
+            certificate = await transport.handshake(listener, self._first_handshake_steps)
         except ssl.SSLCertVerificationError as error:  # other errors, such as a disconnect, are not login attempts
             self._audit.record_failed_login(
                 listener=HTTP_LISTENER_NAME, mechanism=CERTIFICATE, host=host, reason=error.verify_message

@@ -29,8 +29,8 @@ READ_BYTES = 1024
 """Small, because input can consist of TLS records or HTTP chunks of one byte each."""
 DISCARD_BYTES = 64 * 1024
 """Input that is dropped before a close. Any more causes a reset, which can destroy the response."""
-READ_SLICE_S = 0.0005
-"""The time after which a connection stops reading until the next event loop iteration."""
+READ_SLICE_S = 0.005
+"""The time for reading in each event loop iteration. It is divided among the connections."""
 
 # Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
 # because an application that embeds the broker may use Tornado too.
@@ -38,7 +38,13 @@ _is_broker_connection = ContextVar("is_broker_connection", default=False)
 gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connection.get())
 
 
-async def serve_request(transport: Transport, respond: Responder, max_header_bytes: int, max_body_bytes: int) -> None:
+async def serve_request(
+    transport: Transport,
+    respond: Responder,
+    max_header_bytes: int,
+    max_body_bytes: int,
+    count_connections: Callable[[], int],
+) -> None:
     """Read a request, send the response and close the socket.
 
     Run this coroutine in its own task, because it sets a context variable. Cancel the task to disconnect the client.
@@ -49,12 +55,13 @@ async def serve_request(transport: Transport, respond: Responder, max_header_byt
         max_header_bytes: Size limit of the request's header.
         max_body_bytes: Size limit of a POST request's body. A larger one is discarded, so that the client gets to
             read the error. Tornado rejects a much larger one without reading it.
+        count_connections: Returns the number of the server's connections.
 
     Raises:
         OSError: The client disconnected.
     """
     _is_broker_connection.set(True)
-    with closing(_ClientStream(transport, max_buffer_bytes=8 * max_header_bytes)) as stream:
+    with closing(_ClientStream(transport, count_connections, max_buffer_bytes=8 * max_header_bytes)) as stream:
         parameters = HTTP1ConnectionParameters(
             no_keep_alive=True, max_header_size=max_header_bytes, max_body_size=16 * max_body_bytes
         )
@@ -72,14 +79,15 @@ async def serve_request(transport: Transport, respond: Responder, max_header_byt
 class _ClientStream(IOStream):
     """Reads in time slices. Tornado and OpenSSL would otherwise block the event loop for as long as input arrives."""
 
-    def __init__(self, transport: Transport, max_buffer_bytes: int) -> None:
+    def __init__(self, transport: Transport, count_connections: Callable[[], int], max_buffer_bytes: int) -> None:
         super().__init__(transport.socket, max_buffer_size=max_buffer_bytes, read_chunk_size=READ_BYTES)
         self._transport = transport
+        self._count_connections = count_connections
         self._slice_end_s: float | None = None
 
     def read_from_fd(self, buf: bytearray | memoryview) -> int | None:
         if self._slice_end_s is None:
-            self._slice_end_s = perf_counter() + READ_SLICE_S
+            self._slice_end_s = perf_counter() + READ_SLICE_S / max(self._count_connections(), 1)
             asyncio.get_running_loop().call_soon(self._end_slice)
         # Input that the transport has buffered must be read now, because it does not make the socket readable.
         with suppress(BlockingIOError):

@@ -290,7 +290,8 @@ class HttpServer:
         with suppress(OSError):  # the client disconnected, or its TLS handshake failed
             if self._gate is not None:
                 transport, peer = await self._gate.open_transport(sock, host)
-            await serve_request(transport, partial(self._respond, sock, peer), MAX_HEADER_BYTES, MAX_BODY_BYTES)
+            respond, connections = partial(self._respond, sock, peer), self._connection_tasks
+            await serve_request(transport, respond, MAX_HEADER_BYTES, MAX_BODY_BYTES, lambda: len(connections))
 
     async def _respond(
         self,
