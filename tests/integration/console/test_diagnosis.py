@@ -46,6 +46,7 @@ CLOCK_SLOWDOWN = 10
 """A test may run for five minutes, but a problem can change after one minute on the wall clock."""
 PROPERTIES = {
     **SHARED_PROPERTIES,
+    "odradek.cluster.clock.max.skew.ms": "86400000",  # the test advances only the brokers' clocks
     "group.share.max.record.lock.duration.ms": str(SESSION_TIMEOUT_MS),
     "group.share.record.lock.duration.ms": str(SESSION_TIMEOUT_MS),
     "transaction.partition.verification.enable": "false",  # lets a transaction hang
