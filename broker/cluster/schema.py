@@ -31,9 +31,10 @@ PROGRESS_INTERVAL_S: Final = 10.0
 
 _OWN_TABLES: Final = """
     (SELECT oid, relname AS tablename FROM pg_class WHERE relnamespace = 'odradek'::regnamespace AND relkind = 'r'
-        AND has_table_privilege(oid, 'SELECT')) own_tables
+        AND relname ~ '^[a-z0-9_]+$' AND (has_table_privilege(oid, 'SELECT')
+            OR relowner = (SELECT relowner FROM pg_class WHERE oid = 'odradek.cluster'::regclass))) own_tables
 """
-"""Omits the tables that an administrator has put into the schema without granting access to them."""
+"""Omits an administrator's tables if they cannot be read, or if their names would need quotes."""
 _LOCK_TABLES: Final = f"""
     SELECT string_agg(format('LOCK odradek.%I IN %s EXCLUSIVE MODE;', tablename,
         CASE tablename WHEN 'migrations' THEN 'ACCESS' ELSE 'SHARE UPDATE' END), '' ORDER BY tablename <> 'migrations')

@@ -6,12 +6,15 @@ import json
 import subprocess
 import sys
 
+import asyncpg
 import pytest
 
+from odradek.broker.cluster.schema import list_tables, migrate
 from odradek.protocol.errors import ErrorCode
 from tests.support import batches, offsets
 from tests.support.broker import BrokerStartupError
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.postgres import Postgres
 from tests.support.raw_client import eventually
 from tests.support.transactional_producer import RawProducer
 
@@ -173,3 +176,19 @@ def test_a_dump_that_refers_to_deleted_objects_is_not_served(cluster_factory: Cl
     cluster.start()
     assert append(cluster, "t", "after the restore") == 1
     assert read(cluster, "t") == [b"in the dump", b"after the restore"]
+
+
+async def test_only_foreign_tables_are_omitted_from_snapshots(postgres: Postgres) -> None:
+    session = await asyncpg.connect(postgres.url(postgres.create_database()))
+    try:
+        await session.execute("BEGIN")  # so that the roles do not outlive the test
+        await migrate(session, "cluster")
+        tables = await list_tables(session)
+        await session.execute("""
+            CREATE ROLE administrator; CREATE ROLE unprivileged; GRANT USAGE ON SCHEMA odradek TO unprivileged;
+            CREATE TABLE odradek."Backup-1" (); CREATE TABLE odradek.private ();
+            ALTER TABLE odradek.private OWNER TO administrator; SET ROLE unprivileged
+        """)
+        assert "segments" in tables and await list_tables(session) == tables
+    finally:
+        await session.close()
