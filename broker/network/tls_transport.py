@@ -244,17 +244,24 @@ class TlsTransport:
         """Process the received handshake records in the executor, and return whether the handshake is complete."""
         data = self._ciphertext
 
-        def step() -> tuple[bool, int]:
+        def step() -> tuple[bool, int] | ssl.SSLError:
             position = 0
             while end := _find_record_end(data, position):
                 self._incoming.write(data[position:end])
                 position = end
-                with suppress(ssl.SSLWantReadError):
+                try:
                     self._ssl.do_handshake()
-                    return True, position
+                except ssl.SSLWantReadError:
+                    continue
+                except ssl.SSLError as error:  # if it were raised after a disconnect, the executor would log an error
+                    return error
+                return True, position
             return False, position
 
-        is_complete, consumed_bytes = await self._acceptor.run_in_executor(step)
+        outcome = await self._acceptor.run_in_executor(step)
+        if isinstance(outcome, ssl.SSLError):
+            raise outcome
+        is_complete, consumed_bytes = outcome
         self._set_ciphertext(memoryview(bytes(data[consumed_bytes:])))
         return is_complete
 

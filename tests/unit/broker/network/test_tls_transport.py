@@ -239,6 +239,20 @@ async def test_key_updates_work_but_a_flood_closes_the_connection(server: Server
     assert b"late" not in server.echo.seen
 
 
+async def test_a_malformed_handshake_is_not_a_failure_of_the_executor(server: Server) -> None:
+    calls = []
+
+    def run_in_executor(step: Callable[[], object]) -> asyncio.Task[object]:
+        calls.append(asyncio.create_task(asyncio.to_thread(step)))
+        return calls[-1]
+
+    server.acceptor.run_in_executor = run_in_executor
+    client = Client(server)
+    await client.send_raw(b"\x16" + bytes(100))
+    await wait_until(lambda: client.connection.closed)
+    assert [call.exception() for call in calls] == [None]
+
+
 async def queue_hello(server: Server) -> Client:
     """Return a client whose hello the broker has received, but cannot process yet."""
     server.acceptor.first_steps = asyncio.Semaphore(0)
