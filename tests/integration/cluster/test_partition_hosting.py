@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import sys
 import threading
@@ -83,13 +84,19 @@ def pack_outage(cluster: Cluster) -> Iterator[None]:
     """Fail offloads and downloads, but not the probes that precede a move."""
     packs = cluster.store_directory / "packs"
     packs.mkdir(exist_ok=True)
-    hidden = packs.rename(cluster.directory / "hidden-packs")
-    packs.symlink_to(packs)
+    (obstacle := cluster.directory / "obstacle").touch()
+    exchange_paths(packs, obstacle)
     try:
         yield
     finally:
-        packs.unlink()
-        hidden.rename(packs)
+        exchange_paths(packs, obstacle)
+
+
+def exchange_paths(first: Path, second: Path) -> None:
+    """Swap two paths atomically, because a broker creates a directory that is missing even briefly."""
+    at_fdcwd, rename_exchange = -100, 2
+    libc = ctypes.CDLL(None, use_errno=True)
+    assert not libc.renameat2(at_fdcwd, bytes(first), at_fdcwd, bytes(second), rename_exchange), ctypes.get_errno()
 
 
 @contextmanager
