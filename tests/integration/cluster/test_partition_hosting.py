@@ -84,7 +84,7 @@ def pack_outage(cluster: Cluster) -> Iterator[None]:
     """Fail offloads and downloads, but not the probes that precede a move."""
     packs = cluster.store_directory / "packs"
     packs.mkdir(exist_ok=True)
-    (obstacle := cluster.directory / "obstacle").touch()
+    (obstacle := cluster.directory / "obstacle").symlink_to(packs)  # a loop, which is not a missing object
     exchange_paths(packs, obstacle)
     try:
         yield
