@@ -90,6 +90,7 @@ def pack_outage(cluster: Cluster) -> Iterator[None]:
         yield
     finally:
         exchange_paths(packs, obstacle)
+        obstacle.unlink()
 
 
 def exchange_paths(first: Path, second: Path) -> None:
