@@ -124,7 +124,7 @@ class ClusterHosting:
         wal: Commits the appends.
         offloader: Offloads partitions before their release.
         prepare_log: Awaited before a replayed partition is served. Cancelled if that is no longer necessary.
-        check_release: Awaited before demoted partitions are offloaded and released.
+        check_release: Awaited after demoted partitions are offloaded, and before they are released.
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.
         refresh_metadata: Catches up with the metadata, within a short time limit.
         remote_stats: Its `damaged_segments` include those that keep a partition offline.

@@ -85,7 +85,7 @@ HANDOVER_TIMEOUT_FRACTION: Final = 0.4
 REDIRECT_S: Final = 2.0
 """Kafka's controlled shutdown also keeps a broker for about one heartbeat interval after its partitions have moved."""
 REDIRECT_DEADLINE_FRACTION: Final = 0.3
-"""The part of the shutdown timeout after which draining ends early, so that the handover can complete."""
+"""The part of the shutdown timeout after which redirection ends early, so that the handover can complete."""
 HANDOVER_OFFLOAD_ATTEMPTS: Final = 3
 HANDOVER_POLL_INTERVAL_S: Final = 0.1
 
