@@ -1,47 +1,132 @@
-"""A broker-wide limit on a resource that clients can consume."""
+"""A broker-wide limit on a resource that clients consume, and its fair division among tenants.
+
+A tenant is an authenticated principal, or the address of a client that has not authenticated. Two rules decide whether
+a tenant may acquire more:
+
+1. A tenant may hold its share, by default 90 %, of what the other tenants leave. Something is therefore always left,
+   and the heaviest tenant is rejected first. Network switches divide their buffers in this way (Choudhury and Hahne,
+   "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches").
+2. A tenant may hold 1 % of the limit even if nothing is left, as after a broker has taken over the state of another.
+   Such light tenants can exceed the limit by at most 10 % in total.
+"""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
+from typing import Final
+
+UNKNOWN_TENANT: Final = ""
+"""Holds what the broker uses for itself, and loaded state whose tenant was not recorded."""
+
+DEFAULT_SHARE_PERCENT: Final = 90
+GUARANTEED_PERCENT: Final = 1
+MAX_GUARANTEED_TENANTS: Final = 10
+
+
+class TenantShares:
+    """The configured shares, which apply to all limits of a broker.
+
+    Attributes:
+        default_percent: How much a tenant may hold of what the others leave.
+        overrides: The percentages of individual tenants.
+    """
+
+    __slots__ = ("default_percent", "overrides")
+
+    def __init__(self) -> None:
+        self.default_percent = DEFAULT_SHARE_PERCENT
+        self.overrides: Mapping[str, int] = {}
 
 
 class ResourceLimit:
-    """A maximum, the current usage, and the number of times that the limit took effect.
+    """A maximum, the usage of each tenant, and the number of times that the limit took effect.
 
     Args:
         name: The config key, or a name for a limit that has none.
         maximum: The limit. A negative value means no limit.
+        shares: None gives every tenant the default share.
 
     Attributes:
-        used: Current usage. It can exceed `maximum`, for example if existing state was loaded under a lower limit.
+        used: Total usage. It can exceed `maximum`, for example if existing state was loaded under a lower limit.
+        used_by_tenant: The usage of each tenant that holds something. Change it only with `add`.
         hit_count: The number of operations that were rejected or delayed.
+        last_hit_tenant: The tenant of the latest such operation.
     """
 
-    __slots__ = ("hit_count", "maximum", "name", "used")
+    __slots__ = (
+        "_guaranteed",
+        "_light_used",
+        "hit_count",
+        "last_hit_tenant",
+        "maximum",
+        "name",
+        "shares",
+        "used",
+        "used_by_tenant",
+    )
 
-    def __init__(self, name: str = "", maximum: int = -1) -> None:
+    def __init__(self, name: str = "", maximum: int = -1, shares: TenantShares | None = None) -> None:
         self.name = name
-        self.maximum = sys.maxsize if maximum < 0 else maximum
+        self.shares = shares or TenantShares()
         self.used = 0
+        self.used_by_tenant: dict[str, int] = {}
         self.hit_count = 0
+        self.last_hit_tenant = UNKNOWN_TENANT
+        self.resize(maximum)
+
+    def resize(self, maximum: int) -> None:
+        """Change the limit. A negative value means no limit. Tenants keep what they hold."""
+        self.maximum = sys.maxsize if maximum < 0 else maximum
+        self._guaranteed = self.maximum * GUARANTEED_PERCENT // 100
+        self._light_used = sum(held for held in self.used_by_tenant.values() if held <= self._guaranteed)
 
     @property
     def is_half_used(self) -> bool:
         """Whether users that can get by with less should do so."""
         return self.used * 2 > self.maximum
 
-    def try_acquire(self, amount: int) -> bool:
-        """Add to the usage and return True, or count a hit and return False.
+    def available(self, tenant: str) -> int:
+        """Return how much more a tenant may acquire. The result is negative if it holds more than its share."""
+        held, shares = self.used_by_tenant.get(tenant, 0), self.shares
+        share = (self.maximum - self.used + held) * shares.overrides.get(tenant, shares.default_percent) // 100
+        if share >= self._guaranteed:
+            return share - held
+        unclaimed = MAX_GUARANTEED_TENANTS * self._guaranteed - self._light_used
+        return max(share - held, min(self._guaranteed - held, unclaimed))
+
+    def try_acquire(self, amount: int, tenant: str = UNKNOWN_TENANT) -> bool:
+        """Add to a tenant's usage and return True, or record a hit and return False.
 
         Args:
             amount: The growth. If it is not positive, the call succeeds and the usage is unchanged.
+            tenant: The tenant that will hold it.
         """
         if amount > 0:
-            if self.used + amount > self.maximum:
-                self.hit_count += 1
+            if amount > self.available(tenant):
+                self.record_hit(tenant)
                 return False
-            self.used += amount
+            self.add(amount, tenant)
         return True
+
+    def add(self, amount: int, tenant: str) -> None:
+        """Change a tenant's usage without checking the limit. A negative amount releases."""
+        before = self.used_by_tenant.pop(tenant, 0)
+        after = before + amount
+        if after:
+            self.used_by_tenant[tenant] = after
+        self.used += amount
+        guaranteed = self._guaranteed
+        self._light_used += (after if after <= guaranteed else 0) - (before if before <= guaranteed else 0)
+
+    def record_hit(self, tenant: str) -> None:
+        """Count an operation of a tenant that was rejected, delayed or evicted."""
+        self.hit_count += 1
+        self.last_hit_tenant = tenant
+
+    def find_heaviest_tenant(self) -> str:
+        """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
+        return min(self.used_by_tenant, key=self.available, default=UNKNOWN_TENANT)
 
     def __str__(self) -> str:
         return f"{self.name}={self.maximum}"

@@ -75,6 +75,11 @@ class RequestContext:
     group_id: str = ""
     """Set by the dispatcher for the APIs whose requests name one group, and not cleared by other requests."""
 
+    @property
+    def tenant(self) -> str:
+        """The name under which limits account for this client: its principal, or its address if it is anonymous."""
+        return self.client_host if self.principal == ANONYMOUS_PRINCIPAL else self.principal
+
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
         """Store the header fields of the next request and reset the per-request flags.
 

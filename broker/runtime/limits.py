@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterator, Mapping
 
 from odradek._platform import memory_limit_bytes
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import ResourceLimit, TenantShares
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 logger = logging.getLogger(__name__)
@@ -41,8 +41,13 @@ class ResourceLimits:
     """
 
     def __init__(self, maximums: Mapping[str, int] | None = None) -> None:
+        self.shares = TenantShares()
+
+        def fixed(name: str, maximum: int) -> ResourceLimit:
+            return ResourceLimit(name, maximum, self.shares)
+
         def configured(key: str) -> ResourceLimit:
-            return ResourceLimit(key, -1 if maximums is None else maximums[key])
+            return fixed(key, -1 if maximums is None else maximums[key])
 
         self.requests = configured("queued.max.request.bytes")
         self.responses = configured("odradek.queued.max.response.bytes")
@@ -55,8 +60,8 @@ class ResourceLimits:
         self.transactional_ids = configured("odradek.transactional.ids.max.bytes")
         self.open_transactions = configured("odradek.open.transactions.max.bytes")
         self.producer_ids = configured("odradek.max.producer.ids")
-        self.pinned_files = ResourceLimit("pinned.files")  # closed files that responses or flushes keep open
-        self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
+        self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
+        self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.measured = (
             self.groups,
             self.members,
