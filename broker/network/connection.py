@@ -630,7 +630,7 @@ class Connection:
         if not self.send_queue:
             return True
         if self._page_load_task is not None:
-            self._resources.response_memory.update(self, self.send_queue.memory_bytes())
+            self._resources.response_memory.update(self, self.send_queue.memory_bytes(), self.context.tenant)
             return False  # the region must stay at the head of the queue until it is loaded
         try:
             status = self.send_queue.flush()
@@ -640,12 +640,12 @@ class Connection:
         if status is SendStatus.DRAINED:
             if self._has_unsent:
                 self._has_unsent = False
-                self._resources.response_memory.update(self, 0)
+                self._resources.response_memory.update(self, 0, self.context.tenant)
             return True
         if not self._has_unsent:
             self._has_unsent = True
             self.last_active = self._resources.loop.time()  # the client was not idle while its request was delayed
-        self._resources.response_memory.update(self, self.send_queue.memory_bytes())
+        self._resources.response_memory.update(self, self.send_queue.memory_bytes(), self.context.tenant)
         if status is SendStatus.YIELDED:
             self.last_active = self._resources.loop.time()
             self._schedule_resume()
@@ -691,7 +691,7 @@ class Connection:
         self._resources.loop.remove_writer(self._transport.socket)
         self._transport.close()
         self.send_queue.clear()
-        self._resources.response_memory.update(self, 0)
+        self._resources.response_memory.update(self, 0, self.context.tenant)
         if not (self.pending and self.pending[-1].survives_disconnect):  # such a handler still uses its frame
             self._resources.request_memory.release(self)
         self.large_frame = self._large_buffer = None

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import mmap
 from collections import OrderedDict
-from typing import Final, Protocol
+from typing import Final, Generic, Protocol, TypeVar
 
 from odradek._platform import advise_huge_pages
 from odradek.storage.limits import ResourceLimit
@@ -27,14 +27,65 @@ MAX_UNTRIMMED_BUFFERS: Final = 8
 """Number of buffers in use that may hold more memory than their frames have reserved."""
 
 
-class MemoryUser(Protocol):
-    """The connection interface that the limits need."""
+K = TypeVar("K")
+
+
+class Closeable(Protocol):
+    """A Kafka or HTTP connection."""
+
+    def close(self) -> None:
+        """Close the connection, which releases its memory."""
+
+
+class MemoryUser(Closeable, Protocol):
+    """A connection that receives large frames."""
 
     def on_frame_reserved(self, size: int) -> None:
         """Continue with the frame that was waiting for memory."""
 
-    def close(self) -> None:
-        """Close the connection, which releases its memory."""
+
+class Holders(Generic[K]):
+    """The objects that count towards a limit, such as connections, from which a pool chooses what to evict.
+
+    Attributes:
+        by_tenant: The amount of each holder, least recently updated first.
+        tenants: The tenant that was charged for each holder.
+    """
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self.limit = limit
+        self.by_tenant: dict[str, dict[K, int]] = {}
+        self.tenants: dict[K, str] = {}
+
+    def update(self, holder: K, amount: int, tenant: str) -> None:
+        """Set a holder's amount and tenant, without checking the limit."""
+        self.remove(holder)
+        self.tenants[holder] = tenant
+        self.by_tenant.setdefault(tenant, {})[holder] = amount
+        self.limit.add(amount, tenant)
+
+    def remove(self, holder: K) -> int:
+        """Release a holder's amount and return it, or 0 if it holds nothing."""
+        tenant = self.tenants.pop(holder, None)
+        if tenant is None:
+            return 0
+        amounts = self.by_tenant[tenant]
+        amount = amounts.pop(holder)
+        if not amounts:
+            del self.by_tenant[tenant]
+        self.limit.add(-amount, tenant)
+        return amount
+
+    def find_heaviest_tenant(self) -> str:
+        """Return the heaviest of the tenants that have a holder. There must be one."""
+        return min(self.by_tenant, key=self.limit.available)
+
+    def evict(self, tenant: str) -> K:
+        """Remove and return a tenant's least recently updated holder, and record a hit."""
+        holder = next(iter(self.by_tenant[tenant]))
+        self.remove(holder)
+        self.limit.record_hit(tenant)
+        return holder
 
 
 class _Share:
@@ -174,15 +225,25 @@ class ResponseMemory:
     """
 
     def __init__(self, limit: ResourceLimit) -> None:
-        self._limit = limit
-        self._sizes: dict[MemoryUser, int] = {}  # least recently updated first
+        self._holders: Holders[Closeable] = Holders(limit)
 
-    def update(self, user: MemoryUser, size: int) -> None:
-        """Record a connection's usage. Above the limit, close the others that have made no progress for longest."""
-        limit, sizes = self._limit, self._sizes
-        limit.used += size - sizes.pop(user, 0)
-        if size:
-            while limit.used > limit.maximum and sizes:
-                limit.hit_count += 1
-                next(iter(sizes)).close()
-            sizes[user] = size
+    def update(self, user: Closeable, size: int, tenant: str) -> None:
+        """Record a connection's usage. Above the limit, close the heaviest tenant's longest stalled connections.
+
+        Args:
+            user: The connection. It is never closed by its own call, so one response can exceed the limit.
+            size: Bytes in memory. 0 releases the usage.
+            tenant: The connection's current tenant.
+        """
+        holders, limit = self._holders, self._holders.limit
+        holders.remove(user)
+        if not size:
+            return
+        limit.add(size, tenant)
+        while limit.used > limit.maximum and holders.tenants:
+            heaviest = holders.find_heaviest_tenant()
+            if limit.available(tenant) < limit.available(heaviest) and limit.used - size <= limit.maximum:
+                break
+            holders.evict(heaviest).close()
+        limit.add(-size, tenant)
+        holders.update(user, size, tenant)

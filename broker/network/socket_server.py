@@ -80,6 +80,7 @@ class SocketServer:
         self._config = config
         self._resource_limits = resource_limits or ResourceLimits()
         self._request_memory = RequestMemory(self._resource_limits.requests)
+        self.response_memory = ResponseMemory(self._resource_limits.responses)
         self._login_memory = RequestMemory(ResourceLimit(maximum=LOGIN_MEMORY_BYTES))
         self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
         self._pending_logins = PendingLogins()
@@ -190,7 +191,7 @@ class SocketServer:
             page_loader=self._page_loader,
             on_close=self._on_connection_closed,
             request_memory=self._request_memory,
-            response_memory=ResponseMemory(self._resource_limits.responses),
+            response_memory=self.response_memory,
         )
         broker_resources = create_resources(dispatcher)
         self._resources = dict.fromkeys((listener.name for _, listener in self._listening_sockets), broker_resources)

@@ -21,11 +21,11 @@ def create_resources(dispatcher: Dispatcher, **memory: Any) -> ConnectionResourc
 class SocketPeer:
     """A non-blocking client. A socket pair delivers data synchronously, so progress does not depend on timing."""
 
-    def __init__(self, resources: ConnectionResources) -> None:
+    def __init__(self, resources: ConnectionResources, host: str = "127.0.0.1") -> None:
         self.socket, server_socket = socket.socketpair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
-        self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, "127.0.0.1", 1)
+        self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, host, 1)
         self.connection.start()
         self.unsent = bytearray()
         self.responses: list[bytes] = []  # complete frames, without the size prefix

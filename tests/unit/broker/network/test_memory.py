@@ -29,8 +29,8 @@ class Server:
         body = bytes(2 * MIB) if frame == b"big" else b"ok"
         return [len(body).to_bytes(4, "big") + body]
 
-    def connect(self):
-        self.peers.append(SocketPeer(self.resources))
+    def connect(self, host="heavy"):
+        self.peers.append(SocketPeer(self.resources, host))
         return self.peers[-1]
 
     async def send(self, size, *, missing=0):
@@ -98,14 +98,15 @@ async def test_buffer_pool_is_released_only_when_idle(server):
     assert not server.memory.buffer_pool
 
 
-async def test_response_limit_closes_the_longest_stalled_connection(server):
-    peers = [server.connect() for _ in range(3)]
+@pytest.mark.parametrize(("hosts", "closed"), [("aaa", 0), ("abb", 1)])
+async def test_response_limit_closes_the_longest_stalled_connection_of_the_heaviest_tenant(server, hosts, closed):
+    peers = [server.connect(host) for host in hosts]
     for peer in peers:
         peer.queue(b"big")
         peer.write()
         await settle()
-    assert [peer.connection.closed for peer in peers] == [True, False, False]
-    for peer in peers[1:]:
+    assert [peer.connection.closed for peer in peers] == [index == closed for index in range(3)]
+    for peer in peers:
         while peer.connection.is_busy():
             await peer.exchange()
     assert server.responses.used == 0 and server.responses.hit_count == 1
