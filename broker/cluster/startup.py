@@ -24,7 +24,7 @@ from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RemoteStorageError
-from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, SNAPSHOTS_PREFIX, encode_document
+from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, SNAPSHOTS_PREFIX, encode_owner
 
 logger: Final = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ async def claim_store(
             raise ClusterError(
                 f"{store.url} has no {CLUSTER_KEY}, so it is not the object store of cluster {cluster.cluster_id}; "
                 "check odradek.object.store.url, and that a file:// store is mounted. If only that object is lost, "
-                f"create it with the content {encode_document({'cluster_id': cluster.cluster_id}).decode().strip()}"
+                f"create it with the content {encode_owner(cluster.cluster_id).decode().strip()}"
             )
         # Two clusters can have the same odradek.cluster.id. Only an import, which is inactive, takes objects over.
         if owner is not None and not is_claimed and cluster.is_active and await _has_been_used(store):

@@ -12,7 +12,6 @@ import threading
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path, PurePosixPath  # noqa: TID251
@@ -20,6 +19,7 @@ from typing import BinaryIO, Final, TypeVar
 
 from odradek import _platform
 from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRejected
+from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import timeout
 from odradek.storage.errors import RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.layout import CLUSTER_KEY, SNAPSHOTS_PREFIX
@@ -86,22 +86,18 @@ class FileBackend:
     async def run(self, call: Callable[[], T]) -> T:
         """Run blocking I/O in a daemon thread, so that a hung file system cannot keep the process from exiting."""
         loop = asyncio.get_running_loop()
-        result: Future[T] = Future()
-        result.set_running_or_notify_cancel()
 
-        def run_in_thread() -> None:
+        def call_and_release() -> T:
             try:
-                result.set_result(call())
-            except Exception as error:
-                result.set_exception(error)
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._threads.release)
+                return call()
+            finally:
+                with suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(self._threads.release)
 
         try:
             async with timeout(TIMEOUT_S):
                 await self._threads.acquire()
-                threading.Thread(target=run_in_thread, name="object-store", daemon=True).start()  # noqa: TID251
-                return await asyncio.wrap_future(result)
+                return await run_in_daemon_thread("object-store", call_and_release)
         except TimeoutError:
             raise RemoteStorageError("the file system is not responding") from None
         except PermissionError as error:

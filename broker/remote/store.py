@@ -18,7 +18,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.threads import current_threads
 from odradek.config.object_store import check_object_store_url
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
-from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_document
+from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_owner
 from odradek.storage.remote.metadata import ObjectRange
 
 logger: Final = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class ObjectStore:
         try:
             async with self._claim_lock, self._request("use"):
                 if not self.has_remote_segments() and await self._read_owner() is None:
-                    await self._backend.create(CLUSTER_KEY, encode_document({"cluster_id": cluster_id}))
+                    await self._backend.create(CLUSTER_KEY, encode_owner(cluster_id))
                 await self._check_owner()  # another cluster may have won the race
                 await self._backend.remove_abandoned_writes(ABANDONED_WRITE_AGE_S if is_shared else 0)
                 self._is_claimed, self._claim_error = True, None
@@ -252,7 +252,7 @@ class ObjectStore:
         if owner is None:
             reason = f"{CLUSTER_KEY} is missing; check the URL, and that a file:// store is mounted"
             if self._cluster_id is not None:
-                content = encode_document({"cluster_id": self._cluster_id}).decode()
+                content = encode_owner(self._cluster_id).decode()
                 reason += f". If the store is lost for good, create that object with the content {content}"
             raise RemoteStorageError(reason)
         if self._cluster_id not in (None, owner):

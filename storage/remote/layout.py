@@ -232,3 +232,8 @@ def decode_document(data: bytes) -> Iterator[dict[str, Any]]:
 
 def _to_json(document: Mapping[str, Any]) -> bytes:
     return json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
+
+
+def encode_owner(cluster_id: str) -> bytes:
+    """Return the content of the object at CLUSTER_KEY."""
+    return encode_document({"cluster_id": cluster_id})

@@ -47,13 +47,12 @@ def run(action: str, arguments: Sequence[str]) -> int:
 async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
     # Imported here, because asyncpg is optional.
     from odradek.broker.cluster.controller import load_image
-    from odradek.broker.cluster.schema import FIRST_VERSION
     from odradek.broker.cluster.snapshots.generations import check_database_is_current
     from odradek.broker.tools.migration.session import connect, read_complete_cluster
     from odradek.broker.tools.migration.verifier import ClusterVerifier, check_latest_snapshot, select_partitions
 
     async with connect(resolver) as context:
-        cluster, mismatch = await read_complete_cluster(context, FIRST_VERSION), ""
+        cluster, mismatch = await read_complete_cluster(context), ""
         try:
             await check_database_is_current(context, cluster.generation)
         except DatabaseOutdated as error:

@@ -32,7 +32,7 @@ from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.tools.migration.session import POSTGRES_URL_KEY, TOOL_NODE_ID, MigrationError
 from odradek.broker.tools.tiered.inventory import DAMAGE, Progress
 from odradek.storage.errors import CorruptRemoteObject
-from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_document
+from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_owner
 
 # Clients may know values that were assigned after the snapshot, or after an earlier restore. A restore therefore skips
 # this many values for its own generation, and for each other generation since the snapshot.
@@ -87,7 +87,7 @@ async def read_cluster_id(store: ObjectStore) -> str:
         with suppress(*DAMAGE):
             async for frame in read_frames(store, snapshot, lambda _: None):
                 with decode_document(frame.data) as header:
-                    content = encode_document({"cluster_id": header["cluster_id"]}).decode().strip()
+                    content = encode_owner(header["cluster_id"]).decode().strip()
                 raise MigrationError(f"{store.url} has lost {CLUSTER_KEY}; create it with the content {content}")
     raise MigrationError(f"{store.url} has no {CLUSTER_KEY} and no snapshot; check odradek.object.store.url")
 

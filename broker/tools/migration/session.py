@@ -112,9 +112,9 @@ async def read_cluster(database: ClusterDatabase, min_version: int = SCHEMA_VERS
     return ClusterState(*(await connection.fetch_once(query))[0])
 
 
-async def read_complete_cluster(context: ClusterContext, min_version: int = SCHEMA_VERSION) -> ClusterState:
+async def read_complete_cluster(context: ClusterContext) -> ClusterState:
     """Like `read_cluster`, but also raise MigrationError if the cluster has no metadata, or another object store."""
-    cluster = await read_cluster(context.database, min_version)
+    cluster = await read_cluster(context.database, FIRST_VERSION)
     if not cluster.has_metadata:
         raise MigrationError(
             "the database has no metadata: the cluster has never run, its import is incomplete, or it needs "
@@ -130,7 +130,7 @@ async def read_current_cluster(context: ClusterContext) -> ClusterState:
 
     Such a database refers to deleted objects whose records are not lost.
     """
-    cluster = await read_complete_cluster(context, FIRST_VERSION)
+    cluster = await read_complete_cluster(context)
     await check_database_is_current(context, cluster.generation)  # first, because no broker would upgrade its schema
     return await read_cluster(context.database)
 

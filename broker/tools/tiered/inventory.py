@@ -125,7 +125,7 @@ async def read_owner(store: ObjectStore, inventory: Inventory) -> str:
             cluster_ids.add(layout.decode_topic_descriptor(await store.get(info.key)).cluster_id)
     if len(cluster_ids) != 1:
         raise RemoteStorageError(f"{reason}; check the URL")
-    content = layout.encode_document({"cluster_id": cluster_ids.pop()}).decode()
+    content = layout.encode_owner(cluster_ids.pop()).decode()
     raise RemoteStorageError(f"{reason}; according to its topics, {layout.CLUSTER_KEY} should contain {content}")
 
 
