@@ -330,3 +330,10 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
     limits = {key: resolver.get(key) for key in keys}
     limits["queued.max.request.bytes"] = resolver.get("queued.max.request.bytes") or -1  # as in Kafka, 0 disables it
     return limits
+
+
+def build_tenant_shares(resolver: ConfigResolver) -> tuple[int, dict[str, int]]:
+    """Return the default share of a tenant and the shares of individual tenants, in percent."""
+    pairs = (entry.rpartition(":") for entry in resolver.get("odradek.tenant.share.percent.overrides").split(";"))
+    overrides = {tenant.strip(): int(percent) for tenant, _, percent in pairs if tenant}
+    return resolver.get("odradek.tenant.share.percent"), overrides

@@ -12,6 +12,7 @@ a tenant may acquire more:
 
 from __future__ import annotations
 
+import heapq
 import sys
 from collections.abc import Mapping
 from typing import Final
@@ -22,6 +23,7 @@ UNKNOWN_TENANT: Final = ""
 DEFAULT_SHARE_PERCENT: Final = 90
 GUARANTEED_PERCENT: Final = 1
 MAX_GUARANTEED_TENANTS: Final = 10
+MAX_REPORTED_TENANTS: Final = 3
 
 
 class TenantShares:
@@ -127,6 +129,11 @@ class ResourceLimit:
     def find_heaviest_tenant(self) -> str:
         """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
         return min(self.used_by_tenant, key=self.available, default=UNKNOWN_TENANT)
+
+    def list_top_tenants(self) -> list[tuple[str, int]]:
+        """Return the known tenants that hold most, with their usage, for reports. Light tenants are omitted."""
+        heavy = [(tenant, held) for tenant, held in self.used_by_tenant.items() if held > self._guaranteed and tenant]
+        return heapq.nlargest(MAX_REPORTED_TENANTS, heavy, key=lambda entry: entry[1])
 
     def __str__(self) -> str:
         return f"{self.name}={self.maximum}"

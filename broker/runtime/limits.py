@@ -89,7 +89,9 @@ class ResourceLimits:
             count, logged_ms = self._last_logged.get(limit, (0, float("-inf")))
             if limit.hit_count > count and now_ms - logged_ms >= HIT_LOG_INTERVAL_MS:
                 self._last_logged[limit] = limit.hit_count, now_ms
-                logger.warning("limit reached %s hits=%d", limit, limit.hit_count - count)
+                logger.warning(
+                    "limit reached %s hits=%d tenant=%.200r", limit, limit.hit_count - count, limit.last_hit_tenant
+                )
 
     def recently_hit(self, now_ms: float) -> list[ResourceLimit]:
         """Return the limits that `log_hits` reported within RECENT_HIT_MS.

@@ -120,6 +120,7 @@ class Broker:
             socket_server=self._network.socket_server,
             log_dir_moves=self._maintenance.log_dir_moves,
             metrics_config=build_metrics_config(resolver),
+            limits=runtime.limits,
         )
         self._fetch_api: FetchApi
         self._share_fetch: ShareFetchRoutes

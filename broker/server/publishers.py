@@ -19,6 +19,7 @@ from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.manager import EntityQuotas
 from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.builders import (
@@ -26,6 +27,8 @@ from odradek.config.builders import (
     build_connection_limits,
     build_log_manager_config,
     build_metrics_config,
+    build_resource_limits,
+    build_tenant_shares,
     cordoned_log_dirs,
 )
 from odradek.config.resolver import ConfigResolver
@@ -102,7 +105,9 @@ class DynamicConfigPublisher:
         socket_server: SocketServer,
         log_dir_moves: AlterLogDirsManager,
         metrics_config: MetricsConfig,
+        limits: ResourceLimits,
     ) -> None:
+        self._limits = limits
         self._dynamic_config = dynamic_config
         self._logs = logs
         self._recovery = recovery
@@ -120,6 +125,10 @@ class DynamicConfigPublisher:
         """Push the image's effective config to the components."""
         resolver = self._dynamic_config.resolver(image)
         self._socket_server.update_limits(build_connection_limits(resolver))
+        shares, maximums = self._limits.shares, build_resource_limits(resolver)
+        shares.default_percent, shares.overrides = build_tenant_shares(resolver)
+        for limit in self._limits.measured:
+            limit.resize(maximums[limit.name])
         self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
         self.metrics_config = build_metrics_config(resolver)
         self._logs.cordoned_paths = cordoned_log_dirs(resolver)

@@ -254,6 +254,7 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum estimated memory for groups, excluding members and offsets. At the limit, new groups are rejected. "
         "-1 means no limit.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.group.members.max.bytes",
@@ -263,6 +264,7 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum estimated memory for group members, their subscriptions and assignments. At the limit, new members "
         "are rejected. -1 means no limit.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.group.offsets.max.bytes",
@@ -272,6 +274,7 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum estimated memory for committed offsets and share state. At the limit, groups can only update the "
         "offsets that they already have. -1 means no limit.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.transactional.ids.max.bytes",
@@ -280,6 +283,7 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(-1),
         MEDIUM,
         "Maximum estimated memory for transactional ids. At the limit, new ids are rejected. -1 means no limit.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.open.transactions.max.bytes",
@@ -289,6 +293,7 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum estimated memory for the partitions and offsets of open transactions. At the limit, adding more "
         "fails with a retriable error. -1 means no limit.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.max.producer.ids",
@@ -298,6 +303,29 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum number of producer ids, counted once per partition. One partition may use a quarter. At the limit, "
         "new producers are rejected, except by partitions that have few. -1 means no limit.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "odradek.tenant.share.percent",
+        INT,
+        90,
+        Range(1, 100),
+        MEDIUM,
+        "How much of each shared limit a tenant may use, as a percentage of what the other tenants leave. A tenant is "
+        "a principal, or the address of an anonymous client.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "odradek.tenant.share.percent.overrides",
+        STRING,
+        "",
+        PatternValidator(
+            r"(\s*[^;\s][^;]*:(100|[1-9][0-9]?)\s*+(;|$))*+",
+            "tenant:percent pairs separated by semicolons, with percentages from 1 to 100",
+        ),
+        MEDIUM,
+        "The shares of individual tenants, for example User:etl:98;10.0.0.7:20.",
+        CLUSTER_WIDE,
     ),
     broker_key(
         "odradek.logger.levels",

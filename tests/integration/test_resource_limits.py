@@ -1,5 +1,6 @@
 """Limits on coordinator and producer state, and running out of file descriptors."""
 
+import json
 import resource
 import time
 
@@ -8,6 +9,7 @@ import pytest
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from tests.support import batches
+from tests.support.admin import BROKER, alter_configs
 from tests.support.broker import is_reference_run
 from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.raw_client import RawClient, eventually, produce_values
@@ -104,6 +106,32 @@ def test_group_limit_is_reported_and_deletion_frees_it(broker_factory):
         eventually(lambda: second.commit("t", 0) == 0, what="free space")
     eventually(lambda: "limit reached odradek.groups.max.bytes=15000" in broker.log_text(), what="warning")
     eventually(lambda: "odradek.groups.max.bytes" in broker.http_get("/"), what="health issue")
+
+
+def test_operator_finds_the_heaviest_tenant_and_raises_its_share_or_the_limit(broker_factory):
+    limit, overrides = "odradek.groups.max.bytes", "odradek.tenant.share.percent.overrides"
+    broker = broker_factory({limit: "30000", "odradek.tenant.share.percent": "50"})
+    with connect(broker) as client:
+        client.create_topic("t")
+        first, second, third = (RawClassicMember(client, letter * 10_000) for letter in "abc")
+        find_coordinator(client, first.group)
+        assert (first.commit("t", 0), second.commit("t", 0)) == (0, REJECTED)
+        assert f'odradek_limit_tenant_used{{limit="{limit}",tenant="127.0.0.1"}} 11' in broker.http_get("/metrics")
+        eventually(lambda: "tenant='127.0.0.1'" in broker.log_text(), what="warning")
+        [row] = [row for row in json.loads(broker.http_get("/status.json"))["tenant_usage"] if row["limit"] == limit]
+        assert (row["tenant"], row["allowed"]) == ("127.0.0.1", 15_000)
+        assert "<td>127.0.0.1</td>" in broker.http_get("/")
+
+        assert alter_configs(client, "", {overrides: "127.0.0.1:101"}, resource_type=BROKER).error_code != 0
+        assert (
+            alter_configs(
+                client, "", {overrides: "User:CN=a,O=b:5; ::1:7; 127.0.0.1:95"}, resource_type=BROKER
+            ).error_code
+            == 0
+        )
+        assert (second.commit("t", 0), third.commit("t", 0)) == (0, REJECTED)
+        assert alter_configs(client, "", {limit: "100000"}, resource_type=BROKER).error_code == 0
+        assert third.commit("t", 0) == 0
 
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")

@@ -85,6 +85,18 @@ measured_limits.gauge(
 )
 measured_limits.gauge("odradek_limit_max", "Value of a broker-wide limit", lambda limit: limit.maximum)
 
+
+def _list_top_tenants(broker: MonitoredComponents) -> Rows[int]:
+    for limit in broker.stats.limits:
+        for tenant, used in limit.list_top_tenants():
+            yield (limit.name, tenant), used
+
+
+METRICS.table(("limit", "tenant"), _list_top_tenants).gauge(
+    "odradek_limit_tenant_used",
+    "Usage of a broker-wide limit by its three heaviest tenants, if they hold over 1 % of it",
+)
+
 limits = METRICS.table(("limit",), lambda broker: [((limit.name,), limit) for limit in broker.stats.limits])
 limits.counter(
     "odradek_limit_hits",

@@ -370,6 +370,16 @@ class ClusterSummary(NamedTuple):
     snapshot_age_seconds: float | None
 
 
+class TenantUsageRow(NamedTuple):
+    """A tenant's usage of a broker-wide limit. `allowed` is the most that it may hold while the others keep theirs."""
+
+    limit: str
+    maximum: int
+    tenant: str
+    used: int
+    allowed: int
+
+
 class Overview(NamedTuple):
     """The data for the overview page.
 
@@ -387,6 +397,7 @@ class Overview(NamedTuple):
     moves: tuple[LogDirMoveRow, ...] = ()
     move_count: int = 0
     jobs: tuple[BackgroundJobRow, ...] = ()
+    tenant_usage: tuple[TenantUsageRow, ...] = ()
     recent_logs: tuple[RecentLogEntry, ...] = ()
     security: SecuritySummary | None = None
     """None if the broker uses no security feature."""

@@ -21,7 +21,7 @@ from odradek.broker.web.console.cluster_health import gather_issues, gather_requ
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.web.console.model import Overview, Visibility
 from odradek.broker.web.console.pagination import decode_path_segment
-from odradek.broker.web.console.readers.activity import read_jobs, read_log_dir_moves, read_traffic
+from odradek.broker.web.console.readers.activity import read_jobs, read_log_dir_moves, read_tenant_usage, read_traffic
 from odradek.broker.web.console.readers.cluster import read_cluster
 from odradek.broker.web.console.readers.diagnosis import start_diagnosis
 from odradek.broker.web.console.readers.health import read_broker_summary
@@ -153,6 +153,7 @@ class ConsolePages:
                 moves=read_log_dir_moves(components),
                 move_count=len(components.log_dir_moves.active_moves()),
                 jobs=read_jobs(components),
+                tenant_usage=read_tenant_usage(components),
                 recent_logs=components.recent_logs.newest_first(),
             )
         return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))

@@ -271,7 +271,7 @@ class Problem(Enum):
         _WARNING,
         "LimitNear LimitReached",
         "The limit protects the broker's memory. At the limit, the broker delays or rejects clients.",
-        "Find the client that uses up the resource, or raise the limit.",
+        "Find the tenant under Limits on that broker's overview. Free what it holds, or raise its share or the limit.",
     )
 
     # Security

@@ -1,4 +1,4 @@
-"""Reads recent traffic and background job progress for the console."""
+"""Reads recent traffic, the usage of limits and background job progress for the console."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.web.console.formatting import format_run_time
-from odradek.broker.web.console.model import BackgroundJobRow, LogDirMoveRow, TimeSeries
+from odradek.broker.web.console.model import BackgroundJobRow, LogDirMoveRow, TenantUsageRow, TimeSeries
 
 _TRAFFIC_CHARTS = (
     ("records_in", "Records in", ""),
@@ -160,3 +160,15 @@ def _format_job_state(running_count: int) -> str:
 def _format_latency(histogram: Histogram) -> str:
     count = histogram.count
     return f"{count:,} completed, {1000 * histogram.total / count:.1f} ms on average" if count else "none yet"
+
+
+def read_tenant_usage(components: MonitoredComponents) -> tuple[TenantUsageRow, ...]:
+    """Return the heaviest tenants of each limit that is half used, or that has recently delayed or rejected clients."""
+    limits = components.stats.limits
+    recently_hit = limits.recently_hit(components.clock.monotonic_ns() / 1e6)
+    return tuple(
+        TenantUsageRow(limit.name, limit.maximum, tenant, used, allowed=used + limit.available(tenant))
+        for limit in limits
+        if limit.is_half_used or limit in recently_hit
+        for tenant, used in limit.list_top_tenants()
+    )

@@ -62,6 +62,16 @@ BOARD = Dashboard(
                     (series("process_max_fds"), "{{instance}} limit"),
                 ),
                 time_series(
+                    "Limits by tenant",
+                    "The part of each broker-wide limit that its heaviest tenants hold.",
+                    (
+                        f"{series('odradek_limit_tenant_used')} / ignoring(tenant) group_left "
+                        f"{series('odradek_limit_max')}",
+                        "{{instance}} {{limit}} {{tenant}}",
+                    ),
+                    unit="percentunit",
+                ),
+                time_series(
                     "Disk I/O",
                     "Bytes per second read from and written to disk by the process.",
                     (f"rate({series('kafka_server_kafkaserver_linux_disk_read_bytes')}[$__rate_interval])", "read"),

@@ -11,6 +11,7 @@ import pytest
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.server.publishers import DynamicConfigPublisher, accepts_replicas
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import SourcedValue
@@ -43,6 +44,7 @@ class Harness:
             cast("Any", listeners),
             cast("Any", moves),
             MetricsConfig(),
+            ResourceLimits(),
         )
 
     def image(self, **values: str) -> MetadataImage:
