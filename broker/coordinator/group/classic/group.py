@@ -42,6 +42,7 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.timers import Timer
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
+from odradek.storage.limits import UNKNOWN_TENANT
 
 
 class ClassicGroupMember:
@@ -191,10 +192,12 @@ class ClassicGroup:
         "static_members",
         "subscribed_topics",
         "sync_timer",
+        "tenant",
     )
 
     def __init__(self, group_id: str, *, now_ms: int, join_timer: Timer, sync_timer: Timer) -> None:
         self.group_id = group_id
+        self.tenant = UNKNOWN_TENANT  # the tenant that created the group
         self.join_timer = join_timer
         self.sync_timer = sync_timer
         self.state = ClassicGroupState.EMPTY

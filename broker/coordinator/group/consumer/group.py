@@ -34,6 +34,7 @@ from odradek.broker.coordinator.group.consumer.member import (
 from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.metadata.image import MetadataImage, TopicImage
+from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_CACHED_SUBSCRIPTIONS, MAX_CACHED_TOPIC_NAMES = 64, 50_000
 """Limits on each group's `_topic_id_cache`: the number of entries, and the total number of topic names in them."""
@@ -71,13 +72,15 @@ class ConsumerGroup:
 
     Args:
         group_id: The group's id. The new group has no members and is at INITIAL_GROUP_EPOCH.
+        tenant: The tenant that created the group.
     """
 
     protocol_type: ClassVar[str] = CONSUMER_PROTOCOL_TYPE
     group_type: ClassVar[str] = "consumer"
 
-    def __init__(self, group_id: str) -> None:
+    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
         self.group_id = group_id
+        self.tenant = tenant
         self.epoch = INITIAL_GROUP_EPOCH
         self.metadata_hash = 0
         self.assignment_epoch = INITIAL_GROUP_EPOCH
