@@ -1,0 +1,61 @@
+"""Attacks on the memory, sessions and files of the Kafka ports."""
+
+from tests.support.groups import RawClassicMember
+from tests.support.large_requests import exchange
+from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.tenant_attacks.deployment import TOPIC, Tenant
+from tests.support.tenant_attacks.registry import Area, Evidence
+
+MIB = 1024 * 1024
+AREA = Area(
+    {
+        "queued.max.request.bytes": 32 * MIB,
+        "odradek.queued.max.response.bytes": 8 * MIB,
+        "odradek.request.max.elements": 10_000,
+        "odradek.response.max.bytes": 8 * MIB,
+        "odradek.fetch.sessions.max.partitions": 2000,
+    }
+)
+ASSIGNMENT_BYTES = 900_000
+
+
+def build_describe_request(attacker: Tenant, response_bytes: int) -> bytes:
+    """Return a small request for the group coordinator whose response exceeds a size."""
+    client = attacker.connect(attacker.deployment.group_coordinator)
+    member = RawClassicMember(client, attacker.new_id(), session_timeout_ms=1_800_000)
+    member.become_stable(bytes(ASSIGNMENT_BYTES))
+    return client.frame("describe_groups", 5, groups=[member.group] * (response_bytes // ASSIGNMENT_BYTES + 1))[1]
+
+
+@AREA.attack("queued.max.request.bytes")
+def send_partial_frames(attacker: Tenant, maximum: int) -> None:
+    for size, total in ((5 * MIB, maximum // 2), (MIB, maximum // 4)):
+        for _ in range(total // size + 2):
+            attacker.send_unread(size.to_bytes(4) + bytes(size - 1))
+
+
+@AREA.attack("odradek.queued.max.response.bytes")
+def leave_responses_unread(attacker: Tenant, maximum: int) -> None:
+    frame = build_describe_request(attacker, 2 * MIB)
+    for _ in range(maximum // MIB):
+        attacker.send_unread(frame * 4, attacker.deployment.group_coordinator)
+
+
+@AREA.attack("odradek.request.max.elements", evidence=Evidence.HIT)
+def send_too_many_elements(attacker: Tenant, maximum: int) -> None:
+    attacker.flood([attacker.connect().frame("describe_groups", 5, groups=["g"] * (maximum + 1))[1]])
+
+
+@AREA.attack("odradek.response.max.bytes", evidence=Evidence.HIT)
+def request_oversized_response(attacker: Tenant, maximum: int) -> None:
+    exchange(attacker.connect(attacker.deployment.group_coordinator), build_describe_request(attacker, maximum))
+
+
+@AREA.attack("odradek.fetch.sessions.max.partitions")
+def open_large_fetch_sessions(attacker: Tenant, maximum: int) -> None:
+    client = attacker.connect()
+    for size, count in ((500, maximum // 500 + 1), (50, 10), (5, 10), (1, 5)):
+        topics = [{"topic": TOPIC, "partitions": [fetch_row(1 + index, 0) for index in range(size)]}]
+        _, frame = client.frame("fetch", 11, **fetch_values(topics, version=11, session_epoch=0))
+        for _ in range(count):
+            exchange(client, frame)

@@ -1,0 +1,50 @@
+"""Every shared bound is in `ResourceLimits` and has an attack, or is listed here with the reason why it needs none."""
+
+import re
+
+from odradek.broker.runtime.limits import ResourceLimits
+from tests.support.broker import ROOT
+from tests.support.tenant_attacks.registry import Evidence, load_areas
+
+WITHOUT_ATTACK = {
+    "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
+}
+WITHOUT_USAGE = {
+    "odradek.request.max.elements": "applies to one request",
+    "odradek.response.max.bytes": "applies to one response",
+}
+BACKGROUND = "paces the broker's background work; no request waits for it"
+OUTSIDE_THE_TABLE = {
+    "background/moves/manager.py:_swap_slots": BACKGROUND,
+    "background/tiering/copier.py:_slots": BACKGROUND,
+    "background/tiering/deletion.py:_slots": BACKGROUND,
+    "cluster/catalog/hydration.py:_background_slots": BACKGROUND,
+    "cluster/catalog/hydration.py:_internal_slots": "only a leadership change loads an internal log",
+    "cluster/catalog/hydration.py:_scheduled_slots": "only a leadership change loads a scheduled log",
+    "cluster/catalog/merge.py:_downloads": BACKGROUND,
+    "cluster/catalog/release_check.py:_slots": BACKGROUND,
+    "remote/store.py:_large_uploads": BACKGROUND,
+}
+"""By file in broker/ and the first name on the line."""
+
+# A ResourceLimit without arguments limits nothing, and a FairSemaphore is bounded by its ResourceLimit.
+BOUND = re.compile(r"^ *(?!class )(?:self\.)?(\w*)\b.*(?:(?<!Fair)Semaphore\(|\bResourceLimit\((?!\)))", re.MULTILINE)
+
+
+def test_every_limit_has_an_attack_that_checks_the_usage_of_its_tenant():
+    attacks = [attack for area in load_areas().values() for attack in area.attacks]
+    names = {limit.name for limit in ResourceLimits()}
+    assert names ^ {attack.limit for attack in attacks} == set(WITHOUT_ATTACK)
+    accounted = {attack.limit for attack in attacks if attack.evidence is not Evidence.HIT}
+    assert names - accounted == {*WITHOUT_ATTACK, *WITHOUT_USAGE}
+
+
+def test_every_bound_outside_the_table_has_a_reason():
+    package = ROOT / "broker"
+    found = [
+        f"{path.relative_to(package)}:{name}"
+        for path in package.rglob("*.py")
+        if path != package / "runtime/limits.py"
+        for name in BOUND.findall(path.read_text())
+    ]
+    assert sorted(found) == sorted(OUTSIDE_THE_TABLE)
