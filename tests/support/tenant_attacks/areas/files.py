@@ -19,9 +19,10 @@ AREA = Area(configure=limit_open_files)
 
 @AREA.attack("pinned.files")
 def leave_fetches_unread(attacker: Tenant, maximum: int) -> None:
-    client, topic, batch = attacker.connect(), attacker.create_topic(maximum), build_batch(bytes(70_000))
-    client.request("produce", 9, **produce_values(topic, dict.fromkeys(range(maximum), batch)))
-    for first in range(0, maximum, 2):
-        rows = [fetch_row((first + index) % maximum, 0) for index in range(maximum)]
+    count = 2 * maximum  # a file counts once the cache of open segments has evicted it
+    client, topic, batch = attacker.connect(), attacker.create_topic(count), build_batch(bytes(70_000))
+    client.request("produce", 9, **produce_values(topic, dict.fromkeys(range(count), batch)))
+    for first in range(0, count, 4):
+        rows = [fetch_row((first + index) % count, 0) for index in range(count)]
         _, frame = client.frame("fetch", 11, **fetch_values([{"topic": topic, "partitions": rows}], version=11))
         attacker.send_unread(frame * 10)

@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Callable
 
 from tests.support.groups import RawClassicMember, subscription
+from tests.support.offsets import commit as commit_offset
 from tests.support.raw_client import produce_values
 from tests.support.tenant_attacks.deployment import TOPIC, Tenant
 from tests.support.tenant_attacks.neighbour import build_batch
@@ -43,6 +44,23 @@ def join_with_large_metadata(attacker: Tenant, maximum: int) -> None:
     fill(join, 900_000)
 
 
+@AREA.attack("odradek.open.transactions.max.bytes", is_stored=True)
+def leave_offsets_uncommitted(attacker: Tenant, maximum: int) -> None:
+    deployment, count = attacker.deployment, min(200, maximum // 50_000)
+    groups, transactions = map(attacker.connect, (deployment.group_coordinator, deployment.transaction_coordinator))
+    topic, group = attacker.create_topic(count), attacker.new_id()
+    for index in range(count):  # so that the transactions add nothing to the limit on offsets
+        commit_offset(groups, group, topic, 0, partition=index, metadata="x" * MAX_METADATA_LENGTH)
+
+    def commit(size: int) -> bool:
+        producer = RawProducer(transactions, attacker.new_id(), timeout_ms=900_000).init()
+        producer.client, metadata = groups, "x" * min(size, MAX_METADATA_LENGTH)
+        offsets = [(topic, index, 0) for index in range(size // len(metadata))]
+        return any(producer.commit_offsets(group, offsets, version=5, metadata=metadata))
+
+    fill(commit, count * MAX_METADATA_LENGTH)
+
+
 @AREA.attack("odradek.group.offsets.max.bytes", is_stored=True)
 def commit_long_metadata(attacker: Tenant, maximum: int) -> None:
     client, count = attacker.connect(attacker.deployment.group_coordinator), min(200, maximum // 50_000)
@@ -54,23 +72,6 @@ def commit_long_metadata(attacker: Tenant, maximum: int) -> None:
         topics = [{"name": topic, "partitions": rows}]
         response = client.request("offset_commit", 8, group_id=attacker.new_id(), topics=topics)
         return any(row.error_code for row in response.topics[0].partitions)
-
-    fill(commit, count * MAX_METADATA_LENGTH)
-
-
-@AREA.attack("odradek.open.transactions.max.bytes", is_stored=True)
-def leave_offsets_uncommitted(attacker: Tenant, maximum: int) -> None:
-    deployment, count = attacker.deployment, min(200, maximum // 50_000)
-    groups, transactions = map(attacker.connect, (deployment.group_coordinator, deployment.transaction_coordinator))
-    topic, group = attacker.create_topic(count), attacker.new_id()
-    producer = RawProducer(transactions, attacker.new_id(), timeout_ms=900_000).init()
-    assert producer.add_group(group) == 0
-    producer.client = groups
-
-    def commit(size: int) -> bool:
-        metadata = "x" * min(size, MAX_METADATA_LENGTH)
-        offsets = [(topic, index, 0) for index in range(size // len(metadata))]
-        return any(producer.commit_offsets(attacker.new_id(), offsets, metadata=metadata))
 
     fill(commit, count * MAX_METADATA_LENGTH)
 
