@@ -10,12 +10,14 @@ import json
 import logging
 import time
 import urllib.request
+from collections.abc import Mapping
 from contextlib import suppress
 from http.client import HTTPException
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import jwt
+from jwt.utils import base64url_decode, base64url_encode
 
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.threads import run_in_daemon_thread
@@ -30,18 +32,29 @@ LOAD_TIMEOUT_S = 5.0
 RELOAD_TIMEOUT_S = 30.0
 """The limit for a whole reload, which may have to skip several silent addresses."""
 
+_KEY_PARSERS = {"RSA": "RS256", "EC": "ES256", "OKP": "EdDSA"}
+"""For each accepted key type, an algorithm with which PyJWT parses all keys of that type."""
+_COORDINATE_BYTES = {"P-256": 32, "P-384": 48, "P-521": 66}
+
 
 class JwksError(Exception):
     """The key set cannot be loaded."""
 
 
 class VerificationKey(NamedTuple):
-    """A public key with its `kid`, `kty` and `alg` parameters."""
+    """A public key with its `kid`, `kty` and `alg` parameters, and the thumbprints of its certificate."""
 
     key_id: str | None
     key_type: str
     algorithm: str | None
     public_key: Any
+    thumbprints: Mapping[str, str] = {}
+
+    def matches(self, header: Mapping[str, Any]) -> bool:
+        """Return whether a token's header allows this key. A header that names no key allows all keys."""
+        return header.get("kid") in (None, self.key_id) and all(
+            header.get(name) in (None, thumbprint) for name, thumbprint in self.thumbprints.items()
+        )
 
 
 class _SameSchemeRedirectHandler(urllib.request.HTTPRedirectHandler):
@@ -78,9 +91,30 @@ def load_keys(url: str) -> list[VerificationKey]:
     keys = []
     for entry in entries:
         with suppress(jwt.PyJWTError, ValueError, TypeError, KeyError):
-            if entry["kty"] != "oct" and "d" not in entry and entry.get("use", "sig") == "sig":
-                keys.append(VerificationKey(entry.get("kid"), entry["kty"], entry.get("alg"), jwt.PyJWK(entry).key))
+            if isinstance(entry, dict) and _is_public_signature_key(entry):
+                keys.append(_parse_key(entry))
     return keys
+
+
+def _is_public_signature_key(entry: Mapping[str, Any]) -> bool:
+    operations = entry.get("key_ops")
+    return "d" not in entry and entry.get("use") in (None, "sig") and (operations is None or "verify" in operations)
+
+
+def _parse_key(entry: dict[str, Any]) -> VerificationKey:
+    """Parse a key. Like Kafka, tolerate coordinates with missing or extra leading zeros, and a key type as `alg`."""
+    key_type, algorithm = entry["kty"], entry.get("alg")
+    if key_type == "EC":
+        for name in ("x", "y"):
+            coordinate = base64url_decode(entry[name]).lstrip(b"\0")
+            entry[name] = base64url_encode(coordinate.rjust(_COORDINATE_BYTES[entry["crv"]], b"\0")).decode()
+    return VerificationKey(
+        key_id=entry.get("kid"),
+        key_type=key_type,
+        algorithm=None if algorithm == key_type else algorithm,
+        public_key=jwt.PyJWK(entry, _KEY_PARSERS[key_type]).key,
+        thumbprints={name: entry[name] for name in ("x5t", "x5t#S256") if entry.get(name)},
+    )
 
 
 class JwksCache:
@@ -114,9 +148,9 @@ class JwksCache:
         self._is_idle = asyncio.Event()  # clear while a reload is requested or running
         self._next_request_s = 0.0
 
-    async def find(self, key_id: str | None) -> list[VerificationKey]:
-        """Return the keys with an id, or all keys for None. If there is none, reload if the rate limit permits."""
-        if not self._select(key_id):
+    async def find(self, header: Mapping[str, Any]) -> list[VerificationKey]:
+        """Return the keys that match a token's header. If there is none, reload if the rate limit permits."""
+        if not self._select(header):
             now_s = loop_time_s()
             if self._is_idle.is_set() and now_s >= self._next_request_s:
                 self._next_request_s = now_s + self._backoff.max_s
@@ -125,10 +159,10 @@ class JwksCache:
             with suppress(TimeoutError):
                 async with timeout(LOAD_TIMEOUT_S):
                     await self._is_idle.wait()
-        return self._select(key_id)
+        return self._select(header)
 
-    def _select(self, key_id: str | None) -> list[VerificationKey]:
-        return [key for key in self._keys if key_id in (None, key.key_id)]
+    def _select(self, header: Mapping[str, Any]) -> list[VerificationKey]:
+        return [key for key in self._keys if key.matches(header)]
 
     async def run(self) -> None:
         """Reload the keys until cancelled."""

@@ -17,6 +17,7 @@ from odradek.broker.security.jwks import JwksCache
 MAX_TOKEN_LENGTH = 64 * 1024
 MAX_KEYS_PER_TOKEN = 4
 """Together these bound the time that a token takes on the event loop. A token without a `kid` matches several keys."""
+MIN_RSA_KEY_BITS = 2048
 MAX_EXPIRY_S = 2**32
 """Later expiry times are reduced to this, because clients convert the session lifetime to 64-bit nanoseconds."""
 
@@ -28,14 +29,21 @@ _KEY_TYPES = {
 """The accepted algorithms. HMAC is absent because its key would be public, and "none" because it has no key."""
 
 
+class _Decoder(jwt.PyJWT):
+    """Treats null claims as absent, as Kafka does."""
+
+    def _decode_payload(self, decoded: dict[str, Any]) -> dict[str, Any]:  # PyJWT's hook for subclasses
+        return {name: value for name, value in super()._decode_payload(decoded).items() if value is not None}
+
+
 class JwtValidator:
     """Accepts tokens that are signed with a key of the identity provider.
 
     Args:
         keys: The provider's public keys.
         issuer: Required `iss` claim. None accepts any issuer.
-        audiences: The `aud` claim must include one of these. If there are none, the claim must be absent.
-        clock_skew_s: Tolerance for `exp`, `nbf` and `iat`.
+        audiences: The `aud` claim must include one of these. If there are none, any audience is accepted.
+        clock_skew_s: Tolerance for `exp` and `nbf`.
         subject_claim: The claim that holds the user name.
     """
 
@@ -43,6 +51,7 @@ class JwtValidator:
         self, keys: JwksCache, *, issuer: str | None, audiences: tuple[str, ...], clock_skew_s: int, subject_claim: str
     ) -> None:
         self._keys = keys
+        self._decoder = _Decoder()
         self._issuer = issuer
         self._audiences = audiences
         self._clock_skew_s = clock_skew_s
@@ -56,20 +65,23 @@ class JwtValidator:
             raise AuthenticationError("the token's algorithm is not accepted")
         keys = [
             key.public_key
-            for key in await self._keys.find(header.get("kid"))
+            for key in await self._keys.find(header)
             if key.key_type == _KEY_TYPES[algorithm] and key.algorithm in (None, algorithm)
         ]
         for key in keys[:MAX_KEYS_PER_TOKEN]:
             with _translate_errors(), suppress(jwt.InvalidSignatureError, jwt.InvalidKeyError):
-                claims = jwt.decode(
+                claims = self._decoder.decode(
                     token,
                     key,
                     algorithms=[algorithm],
                     issuer=self._issuer,
                     audience=self._audiences or None,
                     leeway=self._clock_skew_s,
-                    options={"require": ["exp", "iat"]},
+                    options={"require": ["exp", "iat"], "verify_iat": False, "verify_aud": bool(self._audiences)},
                 )
+                if _KEY_TYPES[algorithm] == "RSA" and key.key_size < MIN_RSA_KEY_BITS:
+                    raise AuthenticationError(f"the token's key is shorter than {MIN_RSA_KEY_BITS} bits")
+                _check_times(claims)
                 return _build_identity(claims, self._subject_claim)
         raise AuthenticationError("the token's signature is invalid" if keys else "the token's key is unknown")
 
@@ -123,6 +135,13 @@ def _read_header(token: str) -> Mapping[str, Any]:
     if not isinstance(header.get("alg"), str):
         raise AuthenticationError("the token has no algorithm")
     return header
+
+
+def _check_times(claims: Mapping[str, Any]) -> None:
+    """Check that the time claims are numbers and are consistent. As in Kafka, `iat` may be in the future."""
+    times_s = claims["iat"], claims.get("nbf", 0), claims["exp"]
+    if not all(type(time_s) in (int, float) and time_s <= claims["exp"] for time_s in times_s) or claims["iat"] < 0:
+        raise AuthenticationError("the token's iat, nbf or exp claim is invalid")
 
 
 def _build_identity(claims: Mapping[str, Any], subject_claim: str) -> Identity:

@@ -250,16 +250,23 @@ class SaslListeners(Mapping[str, SaslListener]):
         except JwksError as error:
             raise InvalidConfig(f"cannot load {_JWKS_URL_KEY}: {error}") from None
         self._key_sets[listener] = keys
-        issuer, audiences = get("sasl.oauthbearer.expected.issuer"), get("sasl.oauthbearer.expected.audience")
-        if not issuer or not audiences:
-            logger.warning("sasl.oauthbearer.expected.issuer or .audience is not set listener=%s", listener)
         return JwtValidator(
             keys,
-            issuer=issuer or None,
-            audiences=tuple(audiences or ()),
+            issuer=_get_expected_claim(get, "issuer", listener) or None,
+            audiences=tuple(_get_expected_claim(get, "audience", listener) or ()),
             clock_skew_s=get("sasl.oauthbearer.clock.skew.seconds"),
             subject_claim=get("sasl.oauthbearer.sub.claim.name"),
         )
+
+
+def _get_expected_claim(get: Callable[[str], Any], claim: str, listener: str) -> Any:
+    """Return the expected "issuer" or "audience". As in Kafka 4.4, it may be empty only if that is allowed."""
+    key, allow_key = f"sasl.oauthbearer.expected.{claim}", f"sasl.oauthbearer.allow.unverified.{claim}"
+    if not (expected := get(key)):
+        if not get(allow_key):
+            raise InvalidConfig(f"{_JWKS_URL_KEY} needs {key}; to accept tokens with any {claim}, set {allow_key}=true")
+        logger.warning("accepting tokens with any %s listener=%s", claim, listener)
+    return expected
 
 
 def _build_unsecured_validator(options: Mapping[str, str]) -> TokenValidator:

@@ -31,7 +31,7 @@ class _Login(NamedTuple):
 
 
 class _KeySet:
-    async def find(self, key_id: str | None) -> list[VerificationKey]:
+    async def find(self, header: object) -> list[VerificationKey]:
         return [VerificationKey(None, "OKP", None, _KEY.public_key())]
 
 

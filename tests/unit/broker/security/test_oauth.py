@@ -94,7 +94,7 @@ VALID_TOKENS: dict[str, Callable[[], str]] = {
     "RS256": lambda: sign(RSA_KEY, "rsa", "RS256"),
     "no kid": lambda: sign(kid=None),
     "one of several audiences": lambda: sign(aud=["x", "other"]),
-    "expired within the skew": lambda: sign(exp=time.time() - 60),
+    "expired within the skew": lambda: sign(iat=0, exp=time.time() - 60),
     "issued ahead within the skew": lambda: sign(iat=time.time() + 60, nbf=time.time() + 60),
 }
 INVALID_TOKENS: dict[str, Callable[[], str]] = {
@@ -118,7 +118,7 @@ INVALID_TOKENS: dict[str, Callable[[], str]] = {
         {"alg": "HS256", "kid": "k"}, KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     ),
     "embedded key": lambda: jwt.encode(claims(), NEW_KEY, "ES256", headers={"jwk": jwk(NEW_KEY, "k")}),
-    "expired": lambda: sign(exp=time.time() - 601),
+    "expired": lambda: sign(iat=0, exp=time.time() - 601),
     "not yet valid": lambda: sign(nbf=time.time() + 3600),
     "no exp": lambda: sign(exp=None),
     "infinite exp": lambda: sign(exp=float("inf")),
@@ -152,7 +152,7 @@ async def test_subject_claim_expiry_and_unset_expectations(jwks_url: str) -> Non
     async with running_validator(jwks_url, issuer=None, audiences=(), subject_claim="email") as (validator, _):
         identity = await validator.validate(sign(email="a@b", aud=None, iss="any", exp=10**30))
         assert (identity.user, identity.expires_at_ms) == ("a@b", MAX_EXPIRY_S * 1000)
-        assert not await is_valid(validator, sign(email="alice"))  # it is meant for some audience
+        assert await is_valid(validator, sign(email="alice", aud="any"))
 
 
 async def test_unsecured_validator() -> None:
@@ -276,7 +276,7 @@ async def test_silent_address_of_the_provider_is_skipped(provider: Provider, mon
     keys = JwksCache(provider.url, listener="L", refresh_ms=60_000, retry_backoff_ms=1, retry_backoff_max_ms=1)
     async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
         reloading = tasks.create_task(keys.run())
-        while not await keys.find(None):  # noqa: ASYNC110
+        while not await keys.find({}):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         reloading.cancel()
 

@@ -17,7 +17,10 @@ from odradek.config.validation import validate_broker_configs
 PLAIN_JAAS = "listener.name.a.plain.sasl.jaas.config"
 OAUTH = {"sasl.enabled.mechanisms": "OAUTHBEARER"}
 OAUTH_PREFIX = "listener.name.a.oauthbearer."
-JWKS = OAUTH | {"sasl.oauthbearer.jwks.endpoint.url": "https://idp.invalid/keys"}
+JWKS_URL = OAUTH | {"sasl.oauthbearer.jwks.endpoint.url": "https://idp.invalid/keys"}
+JWKS = JWKS_URL | {"sasl.oauthbearer.expected.issuer": "idp", "sasl.oauthbearer.expected.audience": "kafka"}
+ANY_ISSUER = {"sasl.oauthbearer.allow.unverified.issuer": "true"}
+ANY_AUDIENCE = {"sasl.oauthbearer.allow.unverified.audience": "true"}
 
 
 def load(properties: Mapping[str, str], environ: Mapping[str, str] = {}) -> ConfigResolver:
@@ -61,6 +64,11 @@ def build(properties: Mapping[str, str], environ: Mapping[str, str] = {}) -> Sas
             },
             "tokenauth",
         ),
+        (JWKS_URL, "expected.issuer"),
+        (JWKS_URL | ANY_AUDIENCE, "allow.unverified.issuer"),
+        (JWKS_URL | ANY_ISSUER, "allow.unverified.audience"),
+        (JWKS | {f"{OAUTH_PREFIX}sasl.oauthbearer.expected.issuer": " "}, "expected.issuer"),
+        (JWKS | {f"{OAUTH_PREFIX}sasl.oauthbearer.expected.audience": ""}, "expected.audience"),
         (OAUTH, UNSECURED_HANDLER),
         (OAUTH | {f"{OAUTH_PREFIX}sasl.server.callback.handler.class": JWT_HANDLER}, "jwks.endpoint.url"),
         (JWKS | {f"{OAUTH_PREFIX}sasl.server.callback.handler.class": UNSECURED_HANDLER}, "jwks.endpoint.url"),
@@ -92,7 +100,11 @@ def test_settings_apply_per_listener_and_mechanism() -> None:
 
 @pytest.mark.parametrize(
     ("properties", "is_accepted"),
-    [(JWKS, False), (OAUTH | {f"{OAUTH_PREFIX}sasl.server.callback.handler.class": UNSECURED_HANDLER}, True)],
+    [
+        (JWKS, False),
+        (JWKS_URL | ANY_ISSUER | ANY_AUDIENCE, False),
+        (OAUTH | {f"{OAUTH_PREFIX}sasl.server.callback.handler.class": UNSECURED_HANDLER}, True),
+    ],
 )
 async def test_unsigned_tokens_need_the_explicit_handler(
     properties: dict[str, str], is_accepted: bool, caplog: pytest.LogCaptureFixture
