@@ -9,6 +9,7 @@ from typing import Any
 
 from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.sasl import SaslListener, SaslServerAuthenticator, State
@@ -43,6 +44,7 @@ class SaslGate:
     ) -> None:
         self._context = context
         self._routes = routes
+        self._clock = clock
         self._failure_delay_s = listener.failure_delay_ms / 1000
         self._authenticator = SaslServerAuthenticator(
             listener, host=context.client_host, clock=clock, audit=audit, handle_api_versions=self._handle_api_versions
@@ -70,6 +72,9 @@ class SaslGate:
     async def _process(self, frame: bytes | memoryview, request: PendingRequest) -> None:
         authenticator, connection = self._authenticator, request.connection
         assert connection is not None
+        run_queue = get_run_queue()
+        if run_queue.is_congested(self._clock.monotonic_ns()):  # tokens are verified on the event loop
+            await run_queue.wait_for_turn(request.context.tenant)
         response: list[Any] = []
         try:
             response = await authenticator.receive(frame)

@@ -19,15 +19,17 @@ from itertools import islice
 from typing import Any, Final
 
 from odradek.broker.network.connection import CloseConnection, PendingRequest
+from odradek.broker.network.memory import Holders
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_shortage
-from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.executors import RunForTenant
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.request_errors import RequestError
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice, run_in_turns
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_keys import ApiKey
@@ -50,8 +52,7 @@ logger: Final = logging.getLogger(__name__)
 
 MAX_INLINE_ELEMENTS: Final = 4096
 LARGE_RESPONSE_BYTES: Final = 4 * 1024 * 1024
-MAX_LARGE_REQUESTS: Final = 2
-"""Requests that exceed either threshold need one of this many slots, which bounds their total memory."""
+"""Requests that exceed either threshold need a slot, which bounds their total memory."""
 SLOT_LEASE_S: Final = 10.0
 """A request that takes longer, for example because it waits for a disk, continues without its slot."""
 SMALL_RESPONSE_BYTES: Final = 64 * 1024
@@ -61,29 +62,14 @@ _MALFORMED: Final = "malformed request"
 _TLS_HANDSHAKE_PREFIX: Final = 0x1603
 
 
-class _Backlog:
-    """The memory of requests or unfinished responses that have no slot yet. It may reach half of `limit`."""
-
-    def __init__(self, limit: ResourceLimit) -> None:
-        self._limit = limit
-        self._sizes: dict[PendingRequest, int] = {}
-        self._total_bytes = 0
-
-    @property
-    def is_half_used(self) -> bool:
-        return self._total_bytes > self._limit.maximum // 4
-
-    def update(self, request: PendingRequest, size: int) -> None:
-        """Record a request's usage, or raise CloseConnection."""
-        self.remove(request)
-        if self._sizes and self._total_bytes + size > self._limit.maximum // 2:
-            self._limit.hit_count += 1
-            raise CloseConnection(f"too many large requests are waiting for {self._limit}")
-        self._sizes[request] = size
-        self._total_bytes += size
-
-    def remove(self, request: PendingRequest) -> None:
-        self._total_bytes -= self._sizes.pop(request, 0)
+def _add_to_backlog(backlog: Holders[PendingRequest], request: PendingRequest, size: int) -> None:
+    """Record the memory of a request or unfinished response that has no slot yet, or raise CloseConnection."""
+    backlog.remove(request)
+    tenant = request.context.tenant
+    if backlog.tenants and size > backlog.limit.available(tenant):
+        backlog.limit.record_hit(tenant)
+        raise CloseConnection(f"too many large requests are waiting for {backlog.limit}")
+    backlog.update(request, size, tenant)
 
 
 class _ResponseEncoder:
@@ -110,7 +96,7 @@ class _ResponseEncoder:
             self._quotas.resume_timer()
         self.is_complete = True
         for _ in self._steps:
-            _check_response_size(len(self.frame), self._entry.response_limit)
+            _check_response_size(len(self.frame), self._entry.response_limit, self._context)
             if self._time_slice.step() or len(self.frame) > pause_bytes:
                 self.is_complete = False
                 break
@@ -123,9 +109,9 @@ class _ResponseEncoder:
         return self.is_complete
 
 
-def _check_response_size(size: int, limit: ResourceLimit) -> None:
+def _check_response_size(size: int, limit: ResourceLimit, context: RequestContext) -> None:
     if size > limit.maximum:
-        limit.hit_count += 1
+        limit.record_hit(context.tenant)
         raise CloseConnection(f"response exceeds {limit}")
 
 
@@ -150,10 +136,12 @@ class _RouteEntry:
         "stats",
     )
 
-    def __init__(self, route: Route, stats: BrokerStats, slots: asyncio.Semaphore) -> None:
+    def __init__(self, route: Route, stats: BrokerStats) -> None:
         self.route = route
-        self.slots = slots
-        self.listing_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS) if route.is_listing else None
+        limits = stats.limits
+        self.slots = limits.large_rebalance_slots if route.is_rebalance else limits.large_request_slots
+        listings = ResourceLimit("", limits.large_requests.maximum, limits.shares)
+        self.listing_slots = FairSemaphore(listings) if route.is_listing else None
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
@@ -184,7 +172,7 @@ class _RouteEntry:
             return []
         if type(response) is EncodedResponse:
             body = response.with_throttle_time(throttle_ms).body if throttle_ms else response.body
-            _check_response_size(len(body), self.response_limit)
+            _check_response_size(len(body), self.response_limit, context)
             buffers = encode_response_frame(body, self.api_key, context.api_version, context.correlation_id)
         else:
             if throttle_ms and hasattr(response, "throttle_time_ms"):
@@ -268,9 +256,9 @@ class _DispatchedRequest(PendingRequest):
         self._started_ns = started_ns
         self._delayed_at_ns = dispatcher.monotonic_ns()
 
-    async def _acquire_slot(self, backlog: _Backlog) -> None:
+    async def _acquire_slot(self, backlog: Holders[PendingRequest]) -> None:
         try:
-            await self._slots.acquire()
+            await self._slots.acquire(self.context.tenant)
         finally:
             backlog.remove(self)
         self._lease = asyncio.get_running_loop().call_later(SLOT_LEASE_S, self._release_slot)
@@ -279,14 +267,14 @@ class _DispatchedRequest(PendingRequest):
         if self._lease is not None:
             self._lease.cancel()
             self._lease = None
-            self._slots.release()
+            self._slots.release(self.context.tenant)
 
     async def handle_large(self, frame: memoryview, position: int) -> None:
         """Wait for a slot, then decode and handle a request that is too large to decode on the event loop."""
         self._is_large = True
         await self._handle_with_slot(partial(self._decode_and_handle, frame, position))
 
-    async def handle_listing(self, request: Any, size: int, slots: asyncio.Semaphore) -> None:
+    async def handle_listing(self, request: Any, size: int, slots: FairSemaphore) -> None:
         """Wait for one of `slots`, then handle a small request whose result may be large."""
         self._slots = slots
         await self._handle_with_slot(partial(self._handle_decoded, request, size))
@@ -296,7 +284,7 @@ class _DispatchedRequest(PendingRequest):
         try:
             await self.await_handler(handle())
             if self._is_operation_working():
-                await get_run_queue().repeat(self._is_operation_working)
+                await get_run_queue().repeat(self._is_operation_working, self.context.tenant)
         finally:
             if not self._is_encoding:
                 self._release_slot()
@@ -344,24 +332,25 @@ class _DispatchedRequest(PendingRequest):
 
     def _count_response(self, encoder: _ResponseEncoder) -> None:
         if self._lease is None and len(encoder.frame) > SMALL_RESPONSE_BYTES:
-            self._dispatcher.response_backlog.update(self, len(encoder.frame))
+            _add_to_backlog(self._dispatcher.response_backlog, self, len(encoder.frame))
 
     def _encode_without_slot(self, encoder: _ResponseEncoder) -> bool:
         """Encode for one time slice. Return False if the response is complete or needs a slot."""
-        pause_bytes = SMALL_RESPONSE_BYTES if self._dispatcher.response_backlog.is_half_used else LARGE_RESPONSE_BYTES
+        is_memory_scarce = self._dispatcher.response_backlog.limit.is_half_used
+        pause_bytes = SMALL_RESPONSE_BYTES if is_memory_scarce else LARGE_RESPONSE_BYTES
         if len(encoder.frame) > pause_bytes or encoder.advance(pause_bytes):
             return False
         self._count_response(encoder)
         return True
 
     async def _encode(self, encoder: _ResponseEncoder) -> None:
-        run_queue = get_run_queue()
+        run_queue, tenant = get_run_queue(), self.context.tenant
         try:
-            await run_queue.repeat(partial(self._encode_without_slot, encoder))
+            await run_queue.repeat(partial(self._encode_without_slot, encoder), tenant)
             if not encoder.is_complete:
                 if self._lease is None:
                     await self._acquire_slot(self._dispatcher.response_backlog)
-                await run_queue.repeat(lambda: not encoder.advance(self._entry.response_limit.maximum))
+                await run_queue.repeat(lambda: not encoder.advance(self._entry.response_limit.maximum), tenant)
         except Exception as failure:
             self._on_error(failure)
             return
@@ -369,6 +358,8 @@ class _DispatchedRequest(PendingRequest):
 
     async def await_handler(self, handler: Coroutine[Any, Any, Any]) -> None:
         """Run a suspended handler to its end."""
+        if not self._entry.route.is_pipelined:  # Produce uses the run queue itself
+            handler = run_in_turns(handler, self._wait_for_turn)
         try:
             result = await handler
         except Exception as failure:
@@ -378,6 +369,9 @@ class _DispatchedRequest(PendingRequest):
             self.watch(result)
         else:
             self._on_response(result)
+
+    def _wait_for_turn(self) -> asyncio.Future[None]:
+        return get_run_queue().wait_for_turn(self.context.tenant)
 
     def watch(self, operation: DelayedOperation) -> None:
         """Respond when a delayed operation completes. A client over its quota may not pipeline in the meantime."""
@@ -389,7 +383,9 @@ class _DispatchedRequest(PendingRequest):
 
     def _on_large_response(self, response: Any) -> None:
         # Completing the operation took long enough, and the run queue may be due in this event loop iteration.
-        asyncio.get_running_loop().call_soon(get_run_queue().add, partial(self._on_response, response))
+        asyncio.get_running_loop().call_soon(
+            get_run_queue().add, partial(self._on_response, response), self.context.tenant
+        )
 
     def _on_response(self, response: Any) -> None:
         try:
@@ -414,11 +410,12 @@ class _DispatchedRequest(PendingRequest):
 
 
 def _start_listing(
-    pending: _DispatchedRequest, request: Any, size: int, slots: asyncio.Semaphore
+    pending: _DispatchedRequest, request: Any, size: int, slots: FairSemaphore
 ) -> list[Any] | PendingRequest:
     """Handle a listing, without a task if a slot is free and the result is small. May raise CloseConnection."""
     handler = pending.handle_listing(request, size, slots)
-    if slots.locked():  # only a task may wait for a slot, so that cancelling it also ends the wait
+    # Only a task may wait for a slot, so that cancelling it also ends the wait.
+    if slots.is_locked(pending.context.tenant):
         pending.handler = handler
         return pending
     is_done, continuation = start_inline(handler)
@@ -448,25 +445,21 @@ class RequestDispatcher:
         stats: BrokerStats,
         quotas: ClientQuotas,
         monotonic_ns: Callable[[], int],
-        run_in_executor: RunInExecutor,
+        run_in_executor: RunForTenant,
         authorizer: StandardAuthorizer | None = None,
     ) -> None:
         self._authorizer = authorizer
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)
-        self.request_backlog = _Backlog(stats.limits.requests)
-        self.response_backlog = _Backlog(stats.limits.responses)
+        self.request_backlog: Holders[PendingRequest] = Holders(stats.limits.waiting_requests)
+        self.response_backlog: Holders[PendingRequest] = Holders(stats.limits.waiting_responses)
         self.tasks = TaskOwner("dispatcher")
         self._stats = stats
         self._quotas = quotas
         self.monotonic_ns = monotonic_ns
         api_versions_route = routes[ApiKey.API_VERSIONS]
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
-        slots, rebalance_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS), asyncio.Semaphore(MAX_LARGE_REQUESTS)
-        self._routes = {
-            int(key): _RouteEntry(route, stats, rebalance_slots if route.is_rebalance else slots)
-            for key, route in routes.items()
-        }
+        self._routes = {int(key): _RouteEntry(route, stats) for key, route in routes.items()}
 
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request. See `Dispatcher.execute`."""
@@ -495,7 +488,7 @@ class RequestDispatcher:
         except MessageTooLarge:
             pending = _DispatchedRequest(entry, context, started_ns, self)
             if not context.owns_frame:  # the copy has no reservation, and outlives its connection
-                self.request_backlog.update(pending, len(frame))
+                _add_to_backlog(self.request_backlog, pending, len(frame))
             pending.handler = pending.handle_large(
                 frame if context.owns_frame else memoryview(bytearray(frame)), header.body_position
             )
@@ -539,10 +532,10 @@ class RequestDispatcher:
         """Decode a large request in the executor and return it, or raise CloseConnection."""
         limit, started_ns = self._stats.limits.request_elements, self.monotonic_ns()
         request = await self._run_in_executor(
-            partial(_try_decode, entry, frame, position, context.api_version, limit.maximum)
+            partial(_try_decode, entry, frame, position, context.api_version, limit.maximum), context.tenant
         )
         if isinstance(request, MessageTooLarge):
-            limit.hit_count += 1
+            limit.record_hit(context.tenant)
             raise CloseConnection(f"request exceeds {limit}")
         if isinstance(request, ProtocolError):
             entry.stats.malformed_count += 1

@@ -314,9 +314,9 @@ class Connection:
             return
         self._login_timer.cancel()
         self._login_timer = None
-        self.context.principal = principal
         buffered = self.recv_buffer
         self._set_recv_buffer(_EMPTY)
+        self.context.principal = principal
         self._resources = self._resources_after_login
         self._set_recv_buffer(buffered)
         if self.on_authenticated is not None:
@@ -337,7 +337,7 @@ class Connection:
     def close_if_stalled(self, now: float, timeout_s: float, are_files_scarce: bool) -> bool:
         """Close the connection and return True if it holds a large frame or scarce files for too long."""
         idle_s, contended_timeout_s = now - self.last_active, timeout_s * CONTENDED_TIMEOUT_FRACTION
-        is_stalled = are_files_scarce and idle_s > contended_timeout_s and self.send_queue.has_file_regions()
+        is_stalled = are_files_scarce and idle_s > contended_timeout_s and bool(self.send_queue.list_files())
         if self._large_buffer is not None and not is_stalled:
             memory = self._resources.request_memory
             is_receiving, is_overdue = self.large_frame is not None, now - self._reserved_at > timeout_s
@@ -417,7 +417,7 @@ class Connection:
     def _set_recv_buffer(self, data: memoryview) -> None:
         self.recv_buffer = data
         size = len(data)
-        self._resources.request_memory.add_buffered(size - self._buffered_bytes)
+        self._resources.request_memory.add_buffered(size - self._buffered_bytes, self.context.tenant)
         self._buffered_bytes = size
 
     def on_frame_reserved(self, size: int) -> None:
@@ -472,7 +472,7 @@ class Connection:
             if start + size > end:
                 if SIZE_PREFIX_BYTES + size > threshold:
                     is_buffer_full = end - position >= threshold
-                    if memory.try_reserve(self, size, is_buffer_full):
+                    if memory.try_reserve(self, size, is_buffer_full, self.context.tenant):
                         self._begin_large_frame(buffer[start:end], size)
                         position = end
                     else:
@@ -483,6 +483,9 @@ class Connection:
                 not is_small and buffer is resources.shared_buffer and resources.run_queue.is_overrun
             ):
                 self._schedule_resume()
+                break
+            if not position and resources.run_queue.is_congested(time_slice_end_ns - TIME_SLICE_NS):
+                self._schedule_resume(is_first_slice=True)
                 break
             position = start + size
             self._process_frame(buffer[start:position], time_slice_end_ns)
@@ -582,7 +585,7 @@ class Connection:
         if not pending:
             self._finish_iteration()
 
-    def _schedule_resume(self, *, skip_queue: bool = False) -> None:
+    def _schedule_resume(self, *, skip_queue: bool = False, is_first_slice: bool = False) -> None:
         """Continue at this connection's turn, or in the next event loop iteration. Nothing is received until then."""
         if self._is_resume_scheduled:
             return
@@ -590,7 +593,9 @@ class Connection:
         if skip_queue:
             self._resources.loop.call_soon(self._on_scheduled_resume)
         else:
-            self._resources.run_queue.add(self._on_scheduled_resume)
+            # New requests have separate turns, so that they do not wait for all busy connections of their own tenant.
+            tenant = self.context.tenant
+            self._resources.run_queue.add(self._on_scheduled_resume, f"new {tenant}" if is_first_slice else tenant)
 
     def _on_scheduled_resume(self) -> None:
         self._is_resume_scheduled = False
@@ -660,12 +665,16 @@ class Connection:
     def _on_writable(self) -> None:
         self._resources.loop.remove_writer(self._transport.socket)
         self.last_active = self._resources.loop.time()
-        if self._flush():
+        if self._resources.run_queue.is_congested(self._resources.monotonic_ns()):
+            self._schedule_resume()
+        elif self._flush():
             self._resume()
 
     async def _load_cold_region(self) -> None:
         try:
-            await self._resources.page_loader.load(*self.send_queue.cold_range(), self.send_queue.plan_prefetch())
+            await self._resources.page_loader.load(
+                *self.send_queue.cold_range(), self.send_queue.plan_prefetch(), self.context.tenant
+            )
         except StorageFailure as failure:
             self._page_load_task = None
             self._close_on_error(failure)

@@ -1,13 +1,14 @@
 """Broker-wide limits on the memory of requests and responses (docs/design/adr/0022-resource-limits.md).
 
-`queued.max.request.bytes` has three independent shares, so that one kind of request cannot block another:
+`queued.max.request.bytes` has three independent pools, so that one kind of request cannot block another:
 
 - A quarter is for the connections' receive buffers. When it is used up, connections read only a little at a time.
 - A quarter is for large frames of up to POOLED_BUFFER_BYTES, which include the requests of ordinary producers.
 - Half is for frames above that size.
 
 A large frame reserves its whole size, and is not read while it waits for the reservation. It never needs a second one,
-so partly received frames cannot deadlock.
+so partly received frames cannot deadlock. The waiting tenants are served in turn. A tenant's first frame may exceed a
+pool by a tenth, because a single frame of another tenant can fill it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections import OrderedDict
 from typing import Final, Generic, Protocol, TypeVar
 
 from odradek._platform import advise_huge_pages
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
 MAX_POOLED_BUFFERS: Final = 3
@@ -88,18 +89,42 @@ class Holders(Generic[K]):
         return holder
 
 
-class _Share:
-    """The reservations for one range of frame sizes, granted in arrival order."""
+class _FramePool:
+    """The reservations for one range of frame sizes. A frame that exceeds the whole pool counts as filling it."""
 
-    def __init__(self, max_bytes: int) -> None:
-        self.max_bytes = max_bytes
-        self.used_bytes = 0
-        self.holders: dict[MemoryUser, int] = {}
-        self.waiters: OrderedDict[MemoryUser, int] = OrderedDict()
+    def __init__(self, limit: ResourceLimit) -> None:
+        self.limit = limit
+        self.overdraft_bytes = limit.maximum // 10
+        self.waiters: dict[str, OrderedDict[MemoryUser, _Frame]] = {}  # by tenant, in the order of their turns
 
-    def fits(self, size: int) -> bool:
-        """Return whether `size` bytes are available. A frame that exceeds the whole share is admitted alone."""
-        return not self.holders or self.used_bytes + size <= self.max_bytes
+    def fits(self, size: int, tenant: str) -> bool:
+        limit = self.limit
+        if tenant in limit.used_by_tenant:
+            return size <= limit.available(tenant)
+        return limit.used + min(size, limit.maximum) <= limit.maximum + self.overdraft_bytes
+
+    def find_next(self) -> MemoryUser | None:
+        """Return the next waiter that fits. Only much smaller first frames may pass a tenant that holds nothing."""
+        is_draining = False
+        for tenant, queue in self.waiters.items():
+            user = next(iter(queue))
+            size = queue[user].size
+            is_first = tenant not in self.limit.used_by_tenant
+            if is_first and size <= self.overdraft_bytes:
+                return user if self.fits(size, tenant) else None
+            if not is_draining and self.fits(size, tenant):
+                return user
+            is_draining = is_draining or is_first
+        return None
+
+
+class _Frame:
+    """A large frame that has a reservation or waits for one."""
+
+    def __init__(self, pool: _FramePool, size: int, tenant: str) -> None:
+        self.pool = pool
+        self.size = size
+        self.tenant = tenant
 
 
 class RequestMemory:
@@ -109,7 +134,7 @@ class RequestMemory:
         limit: `queued.max.request.bytes`.
 
     Attributes:
-        is_buffering_restricted: Whether the receive buffers have used up their share.
+        is_buffering_restricted: Whether the receive buffers have used up their pool.
     """
 
     def __init__(self, limit: ResourceLimit) -> None:
@@ -117,77 +142,106 @@ class RequestMemory:
         self._max_buffered_bytes = limit.maximum // 4
         self._buffered_bytes = 0
         self.is_buffering_restricted = False
-        self._ordinary = _Share(limit.maximum // 4)
-        self._oversized = _Share(limit.maximum // 2)
-        self._shares = [self._ordinary, self._oversized]
+        self._ordinary = _FramePool(ResourceLimit("", max(1, limit.maximum // 4), limit.shares))
+        self._oversized = _FramePool(ResourceLimit("", max(1, limit.maximum // 2), limit.shares))
+        self._reserved: dict[MemoryUser, _Frame] = {}
+        self._waiting: dict[MemoryUser, _Frame] = {}
         self.buffer_pool: list[mmap.mmap] = []
         self._is_pool_idle = True
 
-    def add_buffered(self, delta_bytes: int) -> None:
+    def add_buffered(self, delta_bytes: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Record a change in the size of a receive buffer."""
         self._buffered_bytes += delta_bytes
-        self._limit.used += delta_bytes
+        self._limit.add(delta_bytes, tenant)
         self.is_buffering_restricted = self._buffered_bytes > self._max_buffered_bytes
 
-    def try_reserve(self, user: MemoryUser, size: int, is_buffer_full: bool) -> bool:
+    def try_reserve(self, user: MemoryUser, size: int, is_buffer_full: bool, tenant: str) -> bool:
         """Reserve memory for a frame. If that fails and the receive buffer is full, queue the connection.
 
-        Only half of a share is available before the buffer is full, so that size prefixes alone cannot exhaust it.
+        Only a third of a pool is available before the buffer is full, so that size prefixes alone cannot exhaust it.
 
         Args:
             user: The connection.
             size: Size of the frame in bytes.
             is_buffer_full: Whether the connection has filled its receive buffer with the start of the frame.
+            tenant: The connection's tenant.
 
         Returns:
             Whether the memory is reserved now.
         """
-        share = self._ordinary if size <= POOLED_BUFFER_BYTES else self._oversized
-        fits = share.fits(size) if is_buffer_full else share.used_bytes + size <= share.max_bytes // 2
-        if fits and not share.waiters:
-            self._reserve(share, user, size)
-            return True
-        if is_buffer_full:
-            share.waiters[user] = size
-            self._limit.hit_count += 1
-        return False
+        pool = self._ordinary if size <= POOLED_BUFFER_BYTES else self._oversized
+        if not is_buffer_full and pool.limit.used + size > pool.limit.maximum // 3:
+            return False
+        frame = _Frame(pool, size, tenant)
+        if pool.waiters or not pool.fits(size, tenant):
+            if not is_buffer_full:
+                return False
+            self._waiting[user] = frame
+            pool.waiters.setdefault(tenant, OrderedDict())[user] = frame
+            if pool.find_next() is not user:
+                self._limit.record_hit(tenant)
+                return False
+            self._dequeue(user)
+        self._reserve(user, frame)
+        return True
 
-    def _reserve(self, share: _Share, user: MemoryUser, size: int) -> None:
-        share.holders[user] = size
-        share.used_bytes += size
-        self._limit.used += size
+    def _reserve(self, user: MemoryUser, frame: _Frame) -> None:
+        self._reserved[user] = frame
+        self._count(frame, 1)
+
+    def _count(self, frame: _Frame, sign: int) -> None:
+        frame.pool.limit.add(sign * min(frame.size, frame.pool.limit.maximum), frame.tenant)
+        self._limit.add(sign * frame.size, frame.tenant)
+
+    def _dequeue(self, user: MemoryUser) -> _Frame:
+        """Remove a waiter, which ends its tenant's turn."""
+        frame = self._waiting.pop(user)
+        queue = frame.pool.waiters.pop(frame.tenant)
+        del queue[user]
+        if queue:
+            frame.pool.waiters[frame.tenant] = queue
+        return frame
 
     def release(self, user: MemoryUser) -> None:
         """Release a connection's reservation, or remove it from the queue."""
-        for share in self._shares:
-            size = share.holders.pop(user, 0)
-            share.used_bytes -= size
-            self._limit.used -= size
-            if share.waiters and (size or share.waiters.pop(user, 0)):
-                asyncio.get_running_loop().call_soon(self._grant, share)
+        frame = self._reserved.pop(user, None)
+        if frame is not None:
+            self._count(frame, -1)
+        elif user in self._waiting:
+            frame = self._dequeue(user)
+        if frame is not None and frame.pool.waiters:
+            asyncio.get_running_loop().call_soon(self._grant, frame.pool)
 
-    def _grant(self, share: _Share) -> None:
-        while share.waiters and share.fits(next(iter(share.waiters.values()))):
-            user, size = share.waiters.popitem(last=False)
-            self._reserve(share, user, size)
-            user.on_frame_reserved(size)
+    def _grant(self, pool: _FramePool) -> None:
+        while (user := pool.find_next()) is not None:
+            frame = self._dequeue(user)
+            self._reserve(user, frame)
+            user.on_frame_reserved(frame.size)
 
     def is_blocking_others(self, user: MemoryUser) -> bool:
-        """Return whether other connections wait for the share in which `user` has a reservation."""
-        return any(user in share.holders and bool(share.waiters) for share in self._shares)
+        """Return whether a tenant that holds no more than that of `user` waits for the pool of its reservation."""
+        frame = self._reserved.get(user)
+        if frame is None:
+            return False
+        held = frame.pool.limit.used_by_tenant
+        return any(held.get(tenant, 0) <= held[frame.tenant] for tenant in frame.pool.waiters)
 
-    def find_contenders(self) -> dict[MemoryUser, int]:
-        """Return the frame size of each holder and waiter in the shares that have waiters."""
-        contended = [share for share in self._shares if share.waiters]
-        return {user: size for share in contended for user, size in (*share.holders.items(), *share.waiters.items())}
+    def evict_for_waiters(self) -> None:
+        """In each pool for which a tenant without a reservation waits, close the heaviest tenant's connections."""
+        for pool in [self._ordinary, self._oversized]:
+            if any(tenant not in pool.limit.used_by_tenant for tenant in pool.waiters):
+                heaviest = pool.limit.find_heaviest_tenant()
+                for user, frame in list(self._reserved.items()):
+                    if frame.pool is pool and frame.tenant == heaviest:
+                        user.close()
 
     def try_demote(self, user: MemoryUser) -> bool:
-        """Move a long-lived reservation out of the share that ordinary producers need."""
-        size = self._ordinary.holders.get(user, 0)
-        if not size or not self._oversized.fits(size):
+        """Move a long-lived reservation out of the pool that ordinary producers need."""
+        frame = self._reserved.get(user)
+        if frame is None or frame.pool is self._oversized or not self._oversized.fits(frame.size, frame.tenant):
             return False
         self.release(user)
-        self._reserve(self._oversized, user, size)
+        self._reserve(user, _Frame(self._oversized, frame.size, frame.tenant))
         return True
 
     def acquire_buffer(self, size: int) -> mmap.mmap:
@@ -198,7 +252,7 @@ class RequestMemory:
         pool = self.buffer_pool
         buffer = pool.pop() if pool else mmap.mmap(-1, POOLED_BUFFER_BYTES, flags=mmap.MAP_PRIVATE)
         end = size + -size % mmap.PAGESIZE
-        if len(self._ordinary.holders) + len(self._oversized.holders) > MAX_UNTRIMMED_BUFFERS and end < len(buffer):
+        if len(self._reserved) > MAX_UNTRIMMED_BUFFERS and end < len(buffer):
             buffer.madvise(mmap.MADV_DONTNEED, end)
             advise_huge_pages(buffer, enabled=False)  # they would round the usage up to 2 MiB
         return buffer

@@ -1,7 +1,8 @@
 """Round-robin scheduling of the connections that have more than one time slice of work.
 
 With `call_soon`, each of them would run in every event loop iteration, and a small request would wait for all of them.
-The run queue lets the loop poll its sockets after about one time slice, however many connections are busy.
+The run queue lets the loop poll its sockets after about one time slice, however many connections are busy. Tenants
+take turns, so the number of connections does not determine a tenant's part of the time.
 """
 
 from __future__ import annotations
@@ -9,21 +10,56 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.runtime.threads import current_threads
+from odradek.storage.limits import UNKNOWN_TENANT
+
+T = TypeVar("T")
 
 MAX_OVERRUN_NS: Final = 10_000_000
 """Time per event loop iteration for requests that overrun their time slice. Further expensive ones are queued."""
+CONGESTION_CHECK_INTERVAL_NS: Final = 5_000_000
+"""An event loop iteration that spans two checks is congested, and its further requests are queued."""
+MAX_LATE_REQUESTS: Final = 3
+"""This many still start immediately, because the cause may be a single slow request."""
+
+
+class TenantQueue(Generic[T]):
+    """Returns the items of the tenants in turn, and those of one tenant in FIFO order."""
+
+    def __init__(self) -> None:
+        self._items: dict[str, deque[T]] = {}
+        self._turns: deque[str] = deque()
+        self.size = 0
+
+    def add(self, item: T, tenant: str) -> None:
+        """Append an item to a tenant's queue."""
+        if tenant not in self._items:
+            self._items[tenant] = deque()
+            self._turns.append(tenant)
+        self._items[tenant].append(item)
+        self.size += 1
+
+    def pop(self) -> T:
+        """Remove and return the next item. There must be one."""
+        tenant = self._turns.popleft()
+        items = self._items[tenant]
+        if len(items) > 1:
+            self._turns.append(tenant)
+        else:
+            del self._items[tenant]
+        self.size -= 1
+        return items.popleft()
 
 
 class RunQueue:
-    """Runs callbacks in FIFO order, for a limited time per event loop iteration.
+    """Runs the callbacks of the tenants in turn, for a limited time per event loop iteration.
 
-    The limit is one time slice or, if longer, the time that the loop has just spent on other work. Many small requests
-    therefore cannot take more than half of the time from the queue.
+    The limit is one time slice or, if longer, the time that the loop has just spent on other work, up to
+    MAX_OVERRUN_NS. Many small requests therefore cannot take more than about half of the time from the queue.
 
     Args:
         clock_ns: Monotonic clock in nanoseconds.
@@ -31,14 +67,18 @@ class RunQueue:
 
     def __init__(self, clock_ns: Callable[[], int] | None = None) -> None:
         self._clock_ns = clock_ns or current_threads.get().monotonic_ns
-        self._callbacks: deque[Callable[[], None]] = deque()
+        self._callbacks: TenantQueue[Callable[[], None]] = TenantQueue()
+        self._is_running = False
+        self._next_check_ns = 0
+        self._is_iteration_checked = False
+        self._late_count = 0
         self._is_scheduled = False
         self._scheduled_at_ns = 0
         self._overrun_ns = 0
         self._counted_until_ns = 0
 
     def __len__(self) -> int:
-        return len(self._callbacks)
+        return self._callbacks.size
 
     @property
     def is_overrun(self) -> bool:
@@ -56,28 +96,52 @@ class RunQueue:
     def _reset_overrun(self) -> None:
         self._overrun_ns = 0
 
-    def add(self, callback: Callable[[], None]) -> None:
-        """Run `callback`, which should take about one time slice, in a later event loop iteration."""
-        self._callbacks.append(callback)
+    def is_congested(self, now_ns: int) -> bool:
+        """Return whether this event loop iteration has taken so long that even a cheap request must wait for a turn."""
+        if now_ns < self._next_check_ns or self._is_running:
+            return False
+        if self._is_iteration_checked:
+            self._late_count += 1
+            return self._late_count > MAX_LATE_REQUESTS
+        self._is_iteration_checked = True
+        self._next_check_ns = now_ns + CONGESTION_CHECK_INTERVAL_NS
+        asyncio.get_running_loop().call_soon(self._reset_check)
+        return False
+
+    def _reset_check(self) -> None:
+        self._is_iteration_checked = False
+        self._late_count = 0
+
+    def wait_for_turn(self, tenant: str) -> asyncio.Future[None]:
+        """Return a future after which a task may run for one time slice."""
+        return self.repeat(self._end_run, tenant)
+
+    def _end_run(self) -> bool:
+        self._is_running = False  # the task runs later, so the deadline cannot account for its time
+        return False
+
+    def add(self, callback: Callable[[], None], tenant: str = UNKNOWN_TENANT) -> None:
+        """Run `callback`, which should take about one time slice, at a later turn of its tenant."""
+        self._callbacks.add(callback, tenant)
         if not self._is_scheduled:
             self._schedule()
 
-    def repeat(self, step: Callable[[], bool]) -> asyncio.Future[None]:
+    def repeat(self, step: Callable[[], bool], tenant: str = UNKNOWN_TENANT) -> asyncio.Future[None]:
         """Run `step` once per turn for as long as it returns True.
 
         Returns:
             A future that completes after the last step, or with its exception. Cancelling it prevents further steps.
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.add(lambda: self._run_step(step, future))
+        self.add(lambda: self._run_step(step, future, tenant), tenant)
         return future
 
-    def _run_step(self, step: Callable[[], bool], future: asyncio.Future[None]) -> None:
+    def _run_step(self, step: Callable[[], bool], future: asyncio.Future[None], tenant: str) -> None:
         if future.cancelled():
             return
         try:
             if step():
-                self.add(lambda: self._run_step(step, future))
+                self.add(lambda: self._run_step(step, future, tenant), tenant)
             else:
                 future.set_result(None)
         except Exception as failure:
@@ -90,15 +154,16 @@ class RunQueue:
 
     def _run(self) -> None:
         now_ns = self._clock_ns()
-        deadline_ns = now_ns + max(TIME_SLICE_NS, now_ns - self._scheduled_at_ns)
+        deadline_ns = now_ns + max(TIME_SLICE_NS, min(now_ns - self._scheduled_at_ns, MAX_OVERRUN_NS))
+        self._is_running = True
         try:
-            for _ in range(len(self._callbacks)):
-                self._callbacks.popleft()()
-                if self._clock_ns() >= deadline_ns:
+            for _ in range(self._callbacks.size):
+                self._callbacks.pop()()
+                if not self._is_running or self._clock_ns() >= deadline_ns:
                     break
         finally:
-            self._is_scheduled = False
-            if self._callbacks:
+            self._is_scheduled = self._is_running = False
+            if self._callbacks.size:
                 self._schedule()
 
 

@@ -115,9 +115,9 @@ class SendQueue:
             self._memory_bytes = size + min(copied_size, MAX_GATHER_BYTES) + ITEM_OVERHEAD_BYTES * len(self._items)
         return self._memory_bytes + self._transport.unsent_bytes
 
-    def has_file_regions(self) -> bool:
-        """Return whether the queue keeps any file open."""
-        return any(not isinstance(item, (bytes, bytearray, memoryview)) for item in self._items)
+    def list_files(self) -> set[int]:
+        """Return the descriptors of the files that the queue keeps open."""
+        return {item.fd for item in self._items if not isinstance(item, (bytes, bytearray, memoryview))}
 
     def flush(self) -> SendStatus:
         """Send as much as possible within one time slice, without blocking.

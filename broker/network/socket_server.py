@@ -10,13 +10,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
-from odradek.broker.network.logins import PendingLogins, evict_largest_memory_user
-from odradek.broker.network.memory import RequestMemory, ResponseMemory
+from odradek.broker.network.connection_slots import ConnectionSlots
+from odradek.broker.network.memory import Holders, RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
+from odradek.broker.network.run_queue import TenantQueue
 from odradek.broker.network.transport import SYSTEM_SOCKETS, PlaintextTransport, Sockets
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
@@ -26,7 +27,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT
 
 if TYPE_CHECKING:
     from odradek.broker.network.tls_transport import TlsAcceptor
@@ -37,8 +38,15 @@ MAX_ACCEPTS_PER_ITERATION = 64
 REJECTION_LOG_INTERVAL_MS = 1_000
 ACCEPT_PAUSE_MS = 100
 """Back-off after accept() fails, for example because the process is out of file descriptors."""
-LOGIN_MEMORY_BYTES = 16 * 1024 * 1024
-"""Replaces `queued.max.request.bytes` for all connections that have yet to log in."""
+MAX_THROTTLED_CONNECTIONS = 2048
+MAX_THROTTLED_RESERVED_FDS = 16
+"""How many reserved descriptors the throttled connections may use, each for another address."""
+
+
+class _AcceptedSocket(NamedTuple):
+    socket: socket.socket
+    host: str
+    port: int
 
 
 class LoginPolicy(NamedTuple):
@@ -81,9 +89,9 @@ class SocketServer:
         self._resource_limits = resource_limits or ResourceLimits()
         self._request_memory = RequestMemory(self._resource_limits.requests)
         self.response_memory = ResponseMemory(self._resource_limits.responses)
-        self._login_memory = RequestMemory(ResourceLimit(maximum=LOGIN_MEMORY_BYTES))
+        self._login_memory = RequestMemory(self._resource_limits.login_requests)
         self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
-        self._pending_logins = PendingLogins()
+        self._slots = ConnectionSlots(self._resource_limits.connections)
         self._rate_quotas = rate_quotas
         self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
@@ -99,7 +107,9 @@ class SocketServer:
         self._counts_by_host: Counter[str] = Counter()
         self._counts_by_listener: Counter[str] = Counter()
         # Accepted sockets that exceeded a connection rate limit and are waiting to be admitted or closed.
-        self._throttled_sockets: set[socket.socket] = set()
+        self._throttled_sockets: Holders[socket.socket] = Holders(self._resource_limits.throttled_connections)
+        self._throttled_sockets.limit.resize(min(MAX_THROTTLED_CONNECTIONS, first_reserved_fd // 2))
+        self._admission_queues: dict[str, TenantQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
         self.update_limits(config.limits)
         self._accepted_count = 0
         self._in_process_count = 0  # these connections have negative ids
@@ -127,6 +137,7 @@ class SocketServer:
             limits: The connection count and connection creation rate limits.
         """
         self._limits = limits
+        self._resource_limits.connections.resize(min(limits.max_connections, self._first_reserved_fd))
         self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
         self._rate_quotas.update_limits(limits)
 
@@ -228,7 +239,7 @@ class SocketServer:
                 return
             except OSError as failure:
                 if is_descriptor_shortage(failure):
-                    self._resource_limits.descriptors.hit_count += 1
+                    self._resource_limits.descriptors.record_hit(UNKNOWN_TENANT)
                 else:
                     logger.error("accept failed listener=%s reason=%s", listener.name, failure)
                 self._loop.remove_reader(listening_socket)
@@ -237,36 +248,55 @@ class SocketServer:
             if address is None:  # on macOS, the client reset the connection while it was in the backlog
                 client_socket.close()
                 continue
-            delay_ms = self._rate_quotas.record_listener_connection(listener.name) if self._rate_quotas.is_active else 0
-            if delay_ms:
-                self._loop.remove_reader(listening_socket)
-                self._throttled_sockets.add(client_socket)
-                self._scheduler.call_later(
-                    delay_ms, self._admit_after_throttle, listening_socket, client_socket, address, listener
-                )
-                return
-            self._admit(client_socket, address, listener)
+            host = address[0].removeprefix("::ffff:") if "." in address[0] else address[0]  # unmap an IPv4 client
+            accepted = _AcceptedSocket(client_socket, host, address[1])
+            if listener.name not in self._admission_queues and not self._throttle_listener(listener):
+                self._admit(accepted, listener)
+            elif self._hold_throttled(client_socket, host):
+                # Accepting continues, because one address could fill the kernel's queue.
+                self._admission_queues[listener.name].add(accepted, host)
 
-    def _admit(self, client_socket: socket.socket, address: tuple[Any, ...], listener: ListenerConfig) -> None:
+    def _throttle_listener(self, listener: ListenerConfig) -> bool:
+        """Count a connection towards the listener's rates. If it must wait, schedule an admission and return True."""
+        delay_ms = self._rate_quotas.record_listener_connection(listener.name) if self._rate_quotas.is_active else 0
+        if delay_ms:
+            self._admission_queues.setdefault(listener.name, TenantQueue())
+            self._scheduler.call_later(delay_ms, self._admit_after_throttle, listener)
+        return delay_ms > 0
+
+    def _hold_throttled(self, client_socket: socket.socket, host: str) -> bool:
+        """Count a socket that has to wait and return True, or close it if its address has too many."""
+        throttled = self._throttled_sockets
+        fd_limit = self._first_reserved_fd + (0 if host in throttled.by_tenant else MAX_THROTTLED_RESERVED_FDS)
+        if throttled.limit.available(host) < 1 or client_socket.fileno() >= fd_limit:
+            throttled.limit.record_hit(host)
+            client_socket.close()
+            return False
+        throttled.update(client_socket, 1, host)
+        return True
+
+    def _admit(self, accepted: _AcceptedSocket, listener: ListenerConfig) -> None:
         """Start serving an accepted socket, or reject it if it exceeds a limit."""
-        host = address[0].removeprefix("::ffff:") if "." in address[0] else address[0]  # unmap an IPv4 client
+        client_socket, host, port = accepted
         exceeded_limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
-        if exceeded_limit is not None:
-            if not self._evict_pending_login(host, listener.name):
-                client_socket.close()
-                self._record_rejection(listener, host, exceeded_limit)
-                return
-            self._record_rejection(listener, host, exceeded_limit, "closed an unauthenticated connection to admit one")
+        victim = None if exceeded_limit is None else self._find_victim(host, listener.name)
+        if exceeded_limit is not None and victim is None:
+            client_socket.close()
+            self._record_rejection(listener, host, exceeded_limit)
+            return
+        throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
+        if throttle_ms:
+            if self._hold_throttled(client_socket, host):
+                self._scheduler.call_later(throttle_ms, self._close_throttled, client_socket)
+            self._record_rejection(listener, host, "connection_creation_rate")
+            return
+        if exceeded_limit is not None and victim is not None:
+            victim.close()
+            self._record_rejection(listener, host, exceeded_limit, "closed another tenant's connection to admit one")
             if client_socket.fileno() >= self._first_reserved_fd:
                 with suppress(OSError):  # moves to the descriptor that has just been freed
                     client_socket, reserved = client_socket.dup(), client_socket
                     reserved.close()
-        throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
-        if throttle_ms:
-            self._throttled_sockets.add(client_socket)
-            self._scheduler.call_later(throttle_ms, self._close_throttled, client_socket)
-            self._record_rejection(listener, host, "connection_creation_rate")
-            return
         client_socket.setblocking(False)
         with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
             client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -277,13 +307,12 @@ class SocketServer:
             tls = self._tls_acceptor.create_transport(client_socket, self._login_memory)
         transport = tls or self._sockets.create_transport(client_socket)
         connection = Connection(self._resources[listener.name], transport, listener, host, self._accepted_count)
-        connection.context.client_port = address[1]
+        connection.context.client_port = port
         if listener.name in self._logins:
             policy, resources = self._logins[listener.name]
             timeout_s = self._config.authentication_timeout_ms / 1000
             connection.require_login(policy.create_gate(connection.context), resources, timeout_s)
-        if tls is not None or listener.name in self._logins:
-            self._pending_logins.add(connection)
+        self._slots.add(connection, is_pending=tls is not None or listener.name in self._logins)
         if tls is None:
             connection.complete_handshake()
         else:
@@ -325,22 +354,21 @@ class SocketServer:
         self._register(connection)
         return client_end
 
-    def _admit_after_throttle(
-        self,
-        listening_socket: socket.socket,
-        client_socket: socket.socket,
-        address: tuple[Any, ...],
-        listener: ListenerConfig,
-    ) -> None:
-        """Admit a throttled connection and resume accepting."""
-        if client_socket not in self._throttled_sockets:
-            return  # already closed by stop_accepting()
-        self._throttled_sockets.discard(client_socket)
-        self._admit(client_socket, address, listener)
-        self._resume_accepting(listening_socket, listener)
+    def _admit_after_throttle(self, listener: ListenerConfig) -> None:
+        """Admit the waiting connection whose turn it is, and schedule the next admission."""
+        queue = self._admission_queues.pop(listener.name, None)
+        if queue is None or not queue.size:
+            return
+        accepted = queue.pop()
+        self._throttled_sockets.remove(accepted.socket)
+        if queue.size:
+            self._admission_queues[listener.name] = queue
+            if not self._throttle_listener(listener):
+                self._loop.call_soon(self._admit_after_throttle, listener)
+        self._admit(accepted, listener)
 
     def _close_throttled(self, client_socket: socket.socket) -> None:
-        self._throttled_sockets.discard(client_socket)
+        self._throttled_sockets.remove(client_socket)
         client_socket.close()
 
     def _resume_accepting(self, listening_socket: socket.socket, listener: ListenerConfig) -> None:
@@ -360,13 +388,18 @@ class SocketServer:
             return f"max.connections.per.ip={host_limit}"
         return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
 
-    def _evict_pending_login(self, host: str, listener_name: str) -> bool:
-        """Try to free a slot for a new connection, unless its address has reached its own limit."""
+    def _find_victim(self, host: str, listener_name: str) -> Connection | None:
+        """Choose the connection that a new one replaces, unless its address has reached its own limit."""
         limits = self._limits
         if self._counts_by_host[host] >= self._limits_per_host.get(host, limits.max_connections_per_ip):
-            return False
+            return None
         is_full = self._counts_by_listener[listener_name] >= limits.for_listener(listener_name).max_connections
-        return self._pending_logins.evict_for(listener_name, host, is_listener_full=is_full)
+        inter_broker = self._config.inter_broker_listener_name
+        is_exempt = listener_name != inter_broker and self._is_protected_listener(inter_broker)
+        listeners = (listener_name,) if is_full else tuple(self._resources)
+        victim = self._slots.find_victim(host, listeners, inter_broker if is_exempt else None)
+        self._resource_limits.connections.record_hit(host if victim is None else victim.context.tenant)
+        return victim
 
     def _is_protected_listener(self, listener_name: str) -> bool:
         """Return True if the listener is exempt from the broker-wide max.connections.
@@ -395,7 +428,8 @@ class SocketServer:
         """Close stalled connections and release idle buffers. Call about once per second."""
         self._request_memory.release_idle_pool()
         self._login_memory.release_idle_pool()
-        evict_largest_memory_user(cast("dict[Connection, int]", self._login_memory.find_contenders()))
+        self._login_memory.evict_for_waiters()
+        self._divide_pinned_files()
         are_files_scarce = self._resource_limits.pinned_files.is_half_used
         if not are_files_scarce and not self._resource_limits.requests.used:
             return
@@ -412,6 +446,33 @@ class SocketServer:
                 stalled[0].client_host,
                 timeout_ms,
             )
+
+    def _divide_pinned_files(self) -> None:
+        """While files are scarce, charge them to the tenants. If none is left for others, disconnect the heaviest.
+
+        A file begins to count when the log closes it, at which time its readers are unknown.
+        """
+        limit = self._resource_limits.pinned_files
+        files: dict[str, set[int]] = {}
+        for connection in self if limit.is_half_used else ():
+            files.setdefault(connection.context.tenant, set()).update(connection.send_queue.list_files())
+        tenants = sorted(files, key=lambda tenant: len(files[tenant]), reverse=True)
+        if len(tenants) > 1 and limit.used >= limit.maximum:
+            for connection in tuple(self):
+                if (
+                    limit.is_half_used
+                    and connection.context.tenant == tenants[0]
+                    and connection.send_queue.list_files()
+                ):
+                    limit.record_hit(tenants[0])
+                    connection.close()
+        for tenant, count in tuple(limit.used_by_tenant.items()):
+            limit.add(-count, tenant)
+            limit.add(count, UNKNOWN_TENANT)
+        for tenant in tenants:
+            count = min(len(files[tenant]), limit.used_by_tenant.get(UNKNOWN_TENANT, 0))
+            limit.add(-count, UNKNOWN_TENANT)
+            limit.add(count, tenant)
 
     def _close_idle(self) -> None:
         """Close connections that exceed connections.max.idle.ms, including those whose client has stopped reading."""
@@ -430,7 +491,7 @@ class SocketServer:
         del self._connections[connection.id]
         if (on_close := self._close_callbacks.pop(connection.id, None)) is not None:
             self._loop.call_soon(on_close, connection.id)
-        self._pending_logins.remove(connection)
+        self._slots.remove(connection)
         self._counts_by_listener[connection.listener.name] -= 1
         host = connection.client_host
         self._counts_by_host[host] -= 1
@@ -445,9 +506,9 @@ class SocketServer:
             self._loop.remove_reader(sock)
             sock.close()
         self._listening_sockets.clear()
-        for client_socket in self._throttled_sockets:
-            client_socket.close()
-        self._throttled_sockets.clear()
+        for client_socket in tuple(self._throttled_sockets.tenants):
+            self._close_throttled(client_socket)
+        self._admission_queues.clear()
 
     async def drain(self, timeout_ms: float) -> None:
         """Close all connections gracefully.

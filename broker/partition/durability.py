@@ -121,29 +121,30 @@ def _complete(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _must_reject(disk: Disk) -> bool:
+def _must_reject(disk: Disk, tenant: str) -> bool:
     """Return whether a waiting Produce request must fail, which frees its memory for the other disks."""
     if disk.is_stalled or disk.is_full or (disk.queue is not None and disk.queue.failure is not None):
         return True
-    is_over_limit = disk.waiting_bytes > disk.max_waiting_bytes
+    is_over_limit = disk.waiting_bytes.available(tenant) < 0
     return is_over_limit and disk.queue is not None and disk.queue.blocked_seconds > MAX_EXCESS_WAIT_S
 
 
-def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:
+def _watch_waiter(disk: Disk, tenant: str, future: asyncio.Future[None]) -> None:
     if future.done():
         return
-    if _must_reject(disk):
+    if _must_reject(disk, tenant):
         future.set_exception(disk.unavailable_error())
     else:
-        future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, future)
+        future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, tenant, future)
 
 
-async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T]) -> T:
+async def wait_for_disk(disk: Disk, request_bytes: int, tenant: str, operation: Awaitable[T]) -> T:
     """Await an operation for a Produce request, and count the request's memory against an isolated disk meanwhile.
 
     Args:
         disk: The disk that the operation waits for.
         request_bytes: Memory that the request holds while it waits.
+        tenant: The producer's tenant.
         operation: The disk operation.
 
     Returns:
@@ -152,20 +153,20 @@ async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T])
     Raises:
         StorageFailure: The disk is slow and its share of request memory is used up. The operation was cancelled.
     """
-    disk.waiting_bytes += request_bytes
+    disk.waiting_bytes.add(request_bytes, tenant)
     try:
-        if disk.waiting_bytes <= disk.max_waiting_bytes:
+        if disk.waiting_bytes.available(tenant) >= 0:
             return await operation
         task = asyncio.ensure_future(operation)
         try:
             while not (await asyncio.wait([task], timeout=STALL_POLL_INTERVAL_S))[0]:
-                if _must_reject(disk):
+                if _must_reject(disk, tenant):
                     raise disk.unavailable_error()
             return task.result()
         finally:
             task.cancel()
     finally:
-        disk.waiting_bytes -= request_bytes
+        disk.waiting_bytes.add(-request_bytes, tenant)
 
 
 def _on_backlog_written(future: asyncio.Future[None], unused: int) -> None:
@@ -351,32 +352,33 @@ class PartitionDurability(Generic[P_contra]):
             return False
         return self._io_queue is None or not self._io_queue.is_backlogged
 
-    async def wait_to_produce(self, request_bytes: int) -> None:
+    async def wait_to_produce(self, request_bytes: int, tenant: str) -> None:
         """Wait until a producer may append. The caller must then append without suspending.
 
         Args:
             request_bytes: The request memory that the producer holds meanwhile.
+            tenant: The producer's tenant. A slow disk rejects the tenants that exceed their share of that memory.
 
         Raises:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
         await self.acknowledgement.wait_for_capacity()
         disk, queue = self._log.disk, self._io_queue
-        disk.waiting_bytes += request_bytes
+        disk.waiting_bytes.add(request_bytes, tenant)
         try:
-            if _must_reject(disk):
+            if _must_reject(disk, tenant):
                 raise disk.unavailable_error()
             while queue is not None and queue.is_backlogged:
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 queue.notify(partial(_on_backlog_written, future))
-                _watch_waiter(disk, future)
+                _watch_waiter(disk, tenant, future)
                 await future
             if self._append_queue is not None:
                 future = self._append_queue.wait()
-                _watch_waiter(disk, future)
+                _watch_waiter(disk, tenant, future)
                 await future
         finally:
-            disk.waiting_bytes -= request_bytes
+            disk.waiting_bytes.add(-request_bytes, tenant)
 
     async def wait_for_append_capacity(self) -> None:
         """Wait in the append queue. The partition may be deleted or offline on return."""

@@ -169,7 +169,7 @@ class Purgatory:
         """Expire every operation immediately."""
         for bucket in tuple(self._buckets.values()):
             for operation in tuple(bucket):
-                self._check_or_expire(operation, None)
+                self.check_or_expire(operation, None)
 
     def _check_woken(self) -> None:
         """Check one batch of woken operations and defer the rest to the next event loop iteration."""
@@ -177,7 +177,7 @@ class Purgatory:
             for _ in range(min(len(self._woken), MAX_OPERATIONS_PER_ITERATION)):
                 operation = self._woken.popleft()
                 changed, operation.changed = operation.changed, set()
-                self._check_or_expire(operation, changed)
+                self.check_or_expire(operation, changed)
                 if operation.changed:  # it has used a whole time slice and woken itself to continue
                     break
         finally:
@@ -185,7 +185,7 @@ class Purgatory:
             if self._woken:
                 self._loop.call_soon(self._check_woken)
 
-    def _check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
+    def check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
         """Check an operation that is still tracked, or expire it if `changed` is None. An error fails it."""
         if operation.deadline_tick < 0:
             return
@@ -219,6 +219,6 @@ class Purgatory:
         """Expire one batch of operations and defer the rest to the next event loop iteration."""
         expiring = self._expiring
         for _ in range(min(MAX_OPERATIONS_PER_ITERATION, len(expiring))):
-            self._check_or_expire(expiring.popleft(), None)
+            self.check_or_expire(expiring.popleft(), None)
         if expiring:
             self._loop.call_soon(self._expire_batch)

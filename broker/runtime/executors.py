@@ -15,8 +15,11 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.tasks import ensure_task
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.storage.errors import StorageFailure
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit, TenantShares
 
 logger = logging.getLogger(__name__)
 
@@ -80,6 +83,13 @@ class RunInExecutor(Protocol):
         ...
 
 
+class RunForTenant(Protocol):
+    """The signature of `Executors.run_cpu`."""
+
+    def __call__(self, call: Callable[[], T], tenant: str, /) -> Awaitable[T]:
+        """Run a call at its tenant's turn and return its result."""
+
+
 class RunIo(Protocol):
     """The signature of `Executors.run_io`. Binding `log_dir` gives a RunInExecutor."""
 
@@ -88,15 +98,21 @@ class RunIo(Protocol):
 
 
 class Executors:
-    """The broker's thread pools, each created on first use."""
+    """The broker's thread pools, each created on first use.
 
-    def __init__(self) -> None:
+    Args:
+        shares: Divides the CPU pool among tenants. It has a spare thread, so that one tenant can use every core.
+    """
+
+    def __init__(self, shares: TenantShares | None = None) -> None:
         self._threads = current_threads.get()
         self._io_pools: dict[str, Executor] = {}
         self._running: dict[asyncio.Future[Any], str] = {}  # the pool name of each I/O call
         self.abandoned_dirs: set[str] = set()
         self._cpu_pool: Executor | None = None
         self._serial_pool = self._threads.create_pool("serial", 1)
+        self._cpu_slots = FairSemaphore(ResourceLimit("", min(self._threads.core_count, MAX_CPU_THREADS) + 1, shares))
+        self._serial_slots = FairSemaphore(ResourceLimit("", 1))
 
     async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
         """Run blocking I/O in a log directory's thread pool.
@@ -161,31 +177,33 @@ class Executors:
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def run_cpu(self, call: Callable[[], T]) -> T:
+    async def run_cpu(self, call: Callable[[], T], tenant: str = UNKNOWN_TENANT) -> T:
         """Run a long computation in the CPU pool.
 
         Args:
             call: The function to run, preferably one that releases the GIL. Its exceptions propagate.
+            tenant: The client that causes the work. Tenants are served in turn.
 
         Returns:
             The result of the call.
         """
         if self._cpu_pool is None:
-            self._cpu_pool = self._threads.create_pool("cpu", min(self._threads.core_count, MAX_CPU_THREADS))
-        return await asyncio.get_running_loop().run_in_executor(self._cpu_pool, call)
+            self._cpu_pool = self._threads.create_pool("cpu", self._cpu_slots.limit.maximum)
+        return await _run_in_turn(self._cpu_pool, self._cpu_slots, call, tenant)
 
-    async def run_serial(self, call: Callable[[], T]) -> T:
+    async def run_serial(self, call: Callable[[], T], tenant: str = UNKNOWN_TENANT) -> T:
         """Run a computation that is too large for the CPU pool, such as decoding a decompression bomb.
 
         These calls run one at a time, so that they delay only each other and their memory does not add up.
 
         Args:
             call: The function to run. It must not wait for a disk. Its exceptions propagate.
+            tenant: The client that causes the work. Tenants are served in turn.
 
         Returns:
             The result of the call.
         """
-        return await asyncio.wrap_future(self._serial_pool.submit(call))
+        return await _run_in_turn(self._serial_pool, self._serial_slots, call, tenant)
 
     def run_serial_blocking(self, call: Callable[[], T]) -> T:
         """Like `run_serial`, but for a caller in another executor's thread."""
@@ -211,6 +229,30 @@ class Executors:
         if self._cpu_pool is not None:
             self._cpu_pool.shutdown(wait=True)
         self._serial_pool.shutdown(wait=True)
+
+
+async def _run_in_turn(pool: Executor, slots: FairSemaphore, call: Callable[[], T], tenant: str) -> T:
+    """Run a call with a slot, which it keeps until its thread is free, even if the caller is cancelled."""
+    if not slots.try_acquire(tenant):
+        await ensure_task()  # so that cancelling the request also ends the wait
+        await slots.acquire(tenant)
+
+    def release(done: asyncio.Future[T]) -> None:
+        slots.release(tenant)
+        if not done.cancelled():
+            done.exception()  # asyncio would log it if the caller was cancelled
+
+    try:
+        future = asyncio.get_running_loop().run_in_executor(pool, call)
+    except BaseException:
+        slots.release(tenant)
+        raise
+    future.add_done_callback(release)
+    try:
+        await asyncio.wait([future])
+        return future.result()
+    finally:
+        del future  # see `run_io`
 
 
 def _log_failure_after_cancellation(executor_name: str, future: asyncio.Future[Any]) -> None:

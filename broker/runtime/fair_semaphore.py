@@ -33,9 +33,13 @@ class FairSemaphore:
         finally:
             self.release(tenant)
 
+    def is_locked(self, tenant: str) -> bool:
+        """Return whether a tenant would have to wait for a slot."""
+        return tenant in self._waiters or not self._has_slot_for(tenant)
+
     def try_acquire(self, tenant: str) -> bool:
         """Take a slot if that needs no waiting."""
-        if tenant in self._waiters or not self._has_slot_for(tenant):
+        if self.is_locked(tenant):
             return False
         self.limit.add(1, tenant)
         return True

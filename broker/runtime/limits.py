@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterator, Mapping
 
 from odradek._platform import memory_limit_bytes
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.storage.limits import ResourceLimit, TenantShares
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
@@ -20,6 +21,9 @@ PARTITION_BYTES = 6000
 FETCHED_PARTITION_BYTES = 400
 HIT_LOG_INTERVAL_MS = 10_000
 RECENT_HIT_MS = 300_000
+
+MAX_LARGE_REQUESTS = 2
+"""How many large requests of one tenant are processed at a time. There is one more slot for the other tenants."""
 
 RESERVED_FDS = 256
 """Descriptors reserved for checkpoints, snapshots, flushes of rolled segments, listeners and pipes.
@@ -51,9 +55,21 @@ class ResourceLimits:
 
         self.requests = configured("queued.max.request.bytes")
         self.responses = configured("odradek.queued.max.response.bytes")
+        self.login_requests = fixed("login.request.bytes", 16 * 1024 * 1024)
+        self.waiting_requests = fixed("waiting.request.bytes", self.requests.maximum // 2)
+        self.waiting_responses = fixed("waiting.response.bytes", self.responses.maximum // 2)
+        self.large_requests = fixed("large.requests", MAX_LARGE_REQUESTS + 1)
+        self.large_request_slots = FairSemaphore(self.large_requests)
+        self.large_rebalances = fixed("large.rebalance.requests", MAX_LARGE_REQUESTS + 1)
+        self.large_rebalance_slots = FairSemaphore(self.large_rebalances)
+        self.connections = fixed("max.connections", -1)  # the socket server sizes this limit and the next
+        self.throttled_connections = fixed("throttled.connections", -1)
         self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
         self.response_size = configured("odradek.response.max.bytes")  # likewise
         self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
+        self.waiting_fetches = fixed("waiting.fetch.partitions", self.fetch_sessions.maximum)
+        self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
+        self.share_sessions = fixed("group.share.max.share.sessions", -1)  # likewise
         self.groups = configured("odradek.groups.max.bytes")
         self.members = configured("odradek.group.members.max.bytes")
         self.offsets = configured("odradek.group.offsets.max.bytes")

@@ -106,7 +106,7 @@ class RuntimeComponents:
         self.audit = AuditLog(self.clock.monotonic_ns)
         authorizer_config = build_authorizer_config(static_resolver)
         self.authorizer = None if authorizer_config is None else StandardAuthorizer(authorizer_config, self.audit)
-        self.executors = Executors()
+        self.executors = Executors(self.limits.shares)
         self.scheduler = Scheduler()
         self.tasks = TaskOwner("broker")
 
@@ -138,8 +138,9 @@ class StorageComponents:
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         limits = runtime.limits
-        limits.descriptors.maximum = runtime.open_files_limit
-        limits.pinned_files.maximum = max_files = max_open_segment_files(runtime.open_files_limit)
+        limits.descriptors.resize(runtime.open_files_limit)
+        max_files = max_open_segment_files(runtime.open_files_limit)
+        limits.pinned_files.resize(max_files)
         open_files = OpenSegmentCache(max_files, limits.pinned_files)
         self._on_descriptor_shortage = DescriptorShortageHandler(open_files, limits.descriptors)
         posix = runtime.environment.create_file_system(
@@ -264,7 +265,8 @@ def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
     threads = runtime.environment.threads
     disks = [Disk(path, is_isolated=len(paths) > 1, threads=threads) for path in paths if path != metadata_path]
     for disk in disks:
-        disk.max_waiting_bytes = runtime.limits.requests.maximum // (4 * len(disks))
+        disk.waiting_bytes.resize(runtime.limits.requests.maximum // (4 * len(disks)))
+        disk.waiting_bytes.shares = runtime.limits.shares
     return [*disks, Disk(metadata_path, threads=threads)]
 
 
@@ -354,7 +356,7 @@ class NetworkComponents:
             runtime.config.max_incremental_fetch_session_cache_slots,
             partial(random_session_id, runtime.rng),
             runtime.scheduler.now_ms,
-            runtime.limits.fetch_sessions,
+            runtime.limits,
             lambda: len(storage.partitions) + storage.partitions.offline_count,
         )
         self.quotas = ClientQuotaPublisher(

@@ -147,6 +147,7 @@ def _create_share_fetch_api(
     sessions = ShareSessionCache(
         services=services,
         config=config,
+        session_limit=runtime.limits.share_sessions,
         partition_limit=runtime.limits.fetch_sessions,
         watch_connection=network.socket_server.watch_connection,
     )

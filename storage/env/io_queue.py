@@ -37,7 +37,7 @@ from odradek._platform import read_resident
 from odradek.storage.env.fs import Buffer, File
 from odradek.storage.env.threads import BlockingQueue, Threads, WorkerSignal
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 MAX_WAIT_S: Final = 0.04
 WAIT_WINDOW_S: Final = 0.2
@@ -716,7 +716,7 @@ class QueuedFile:
         """Release one pin. Releasing the last pin performs a deferred close."""
         self._pin_count -= 1
         if self._is_close_requested and not self._pin_count:
-            self._pinned_files.used -= 1
+            self._pinned_files.add(-1, UNKNOWN_TENANT)
             self.queue.clean_up(self._close_now, self)
 
     def close(self) -> None:
@@ -725,7 +725,7 @@ class QueuedFile:
             return
         self._is_close_requested = True
         if self._pin_count:
-            self._pinned_files.used += 1
+            self._pinned_files.add(1, UNKNOWN_TENANT)
         else:
             self.queue.clean_up(self._close_now, self)
 

@@ -15,7 +15,7 @@ from odradek._platform import IOV_MAX, preadv, pwritev
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, SPACE_ERRNOS, SyncFailed
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 T = TypeVar("T")
 
@@ -142,13 +142,13 @@ class PosixFile:
             self._close_now()
         elif not self._is_close_requested and self.fd >= 0:
             self._is_close_requested = True
-            self._pinned_files.used += 1
+            self._pinned_files.add(1, UNKNOWN_TENANT)
 
     def _close_now(self) -> None:
         fd, self.fd = self.fd, -1
         if fd >= 0:
             if self._is_close_requested:
-                self._pinned_files.used -= 1
+                self._pinned_files.add(-1, UNKNOWN_TENANT)
             os.close(fd)
 
     def __del__(self) -> None:

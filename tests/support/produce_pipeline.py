@@ -91,7 +91,11 @@ class ProduceServer:
             Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: ApiVersionsResponse(), ()),
         )
         dispatcher = RequestDispatcher(
-            {route.api_key: route for route in routes}, self.stats, self.quotas, self.monotonic_ns, asyncio.to_thread
+            {route.api_key: route for route in routes},
+            self.stats,
+            self.quotas,
+            self.monotonic_ns,
+            lambda call, _: asyncio.to_thread(call),
         )
         self.resources = create_resources(dispatcher)
         self._peers: list[ProducePeer] = []

@@ -17,7 +17,7 @@
   stuck on a large batch (KIP-74).
 - If the response would exceed the client's quota, it is replaced by an empty response with a throttle time (KIP-219).
 - A consumer needs READ on each topic. A session remembers the allowed partitions until the ACLs change. Unlike in
-  Kafka, a change also applies to a fetch that is delayed.
+  Kafka, a change also applies to a fetch that is delayed, and a request that adds a denied partition has no session.
 - A request with a replica id needs CLUSTER_ACTION instead, and never gets records, because there are no followers.
 - The console reads with the debugging replica id (-2). Unlike in Kafka, such a fetch lists the aborted transactions at
   either isolation level. It also returns batches that are not due if the client has ALTER_CONFIGS on the topic, which
@@ -48,6 +48,7 @@ from odradek.broker.api.fetch.sessions import (
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.errors import (
     HighWatermarkBehind,
     InconsistentTopicIdRequested,
@@ -145,6 +146,8 @@ class FetchApi:
         limits = limits or ResourceLimits()
         self.pinned_files = limits.pinned_files
         self.response_memory = limits.responses
+        self.waiting_partitions = limits.waiting_fetches
+        self.run_queue = get_run_queue()
         self.partitions = partitions
         self.image = image
         self.sessions = sessions
@@ -164,6 +167,18 @@ class FetchApi:
         """Complete the delayed fetches if too many files are pinned, since they hold regions while they wait."""
         if self.pinned_files.is_half_used:
             self.purgatory.expire_all()
+
+    def may_pin_file(self, context: RequestContext, is_first: bool) -> bool:
+        """Return whether to read another region. The second half of the limit is for each response's first region."""
+        limit = self.pinned_files
+        if not limit.is_half_used:
+            return True
+        tenant = context.tenant
+        is_over_share = tenant in limit.used_by_tenant and limit.available(tenant) <= 0
+        if is_first and limit.used < limit.maximum and not is_over_share:
+            return True
+        limit.record_hit(tenant)
+        return False
 
     def fetch(
         self, request: FetchParams, context: RequestContext
@@ -207,6 +222,7 @@ class DelayedFetch(DelayedOperation):
     __slots__ = (
         "_api",
         "_context",
+        "_is_queued",
         "_may_wait",
         "_opening_callbacks",
         "_reader",
@@ -224,8 +240,9 @@ class DelayedFetch(DelayedOperation):
         self._context = context
         self._session = session
         self._reader = _FetchReader(api, request, context)
-        self._reserved_count = api.sessions.reserve_wait(session) if request.max_wait_ms > 0 else 0
-        self._may_wait = self._reserved_count > 0 and not api.is_stopping
+        self._reserved_count = 0
+        self._is_queued = False  # whether it is in the run queue
+        self._may_wait = request.max_wait_ms > 0 and session.size > 0 and not api.is_stopping
         self._apply_acl_changes()
         self._unread = _in_reverse_order(session.active)  # the rest of the current pass
         self._stale: set[Any] = set()  # the partitions of the next pass
@@ -281,8 +298,9 @@ class DelayedFetch(DelayedOperation):
     def cancel(self) -> None:
         """Leave the purgatory and the session, and release the regions that no response owns."""
         super().cancel()
-        self._api.sessions.release_wait(self._reserved_count)
-        self._reserved_count = 0
+        if self._reserved_count:
+            self._api.waiting_partitions.add(-self._reserved_count, self._context.tenant)
+            self._reserved_count = 0
         self._reader.release()
         if self._opening_callbacks is not None:
             for opening, callback in self._opening_callbacks.items():
@@ -315,16 +333,27 @@ class DelayedFetch(DelayedOperation):
                 reader.read(unread.pop())
             if unread and monotonic_ns() >= deadline_ns:
                 break
+        if self._may_wait and not (self._session.is_cached or self._reserved_count or reader.can_respond()):
+            self._may_wait = self._api.waiting_partitions.try_acquire(self._session.size, self._context.tenant)
+            self._reserved_count = self._session.size if self._may_wait else 0
         if not unread and (reader.can_respond() or not self._may_wait) and not reader.storage_wait_ms():
             response = self._build_response()
             self.cancel()
             return response
-        if unread or self._stale:
+        if unread:
+            if not self._is_queued:
+                self._is_queued = True
+                self._api.run_queue.add(self._continue_pass, self._context.tenant)
+        elif self._stale:
             self.wake(None)
         if reader.openings is not None:
             self._watch_openings(reader.openings)
             reader.openings = None
         return None
+
+    def _continue_pass(self) -> None:
+        self._is_queued = False
+        self._purgatory.check_or_expire(self, set())
 
     def _watch_openings(self, openings: dict[asyncio.Future[None], CachedPartition]) -> None:
         callbacks = self._opening_callbacks = self._opening_callbacks or {}
@@ -345,12 +374,14 @@ class DelayedFetch(DelayedOperation):
             response.node_endpoints = self._api.leader_hints.build_node_endpoints(
                 reader.leader_ids, NodeEndpoint, context
             )
+        if reader.unauthorized_count and session.has_grown:
+            self._api.sessions.close(session)
         if context.request_quotas is not None and not context.request_quotas.try_record_fetch(
             partial(_quota_size, response, context.api_version)
         ):
             return FetchResult([], session.id)  # the session is unchanged, so the next response reports the changes
-        if self._request.session_epoch == INITIAL_EPOCH:
-            self._api.sessions.try_add(session)
+        if self._request.session_epoch == INITIAL_EPOCH and not reader.unauthorized_count:
+            self._api.sessions.try_add(session, context.tenant)
         response.session_id = session.id
         if session.is_cached:
             session.record_response(results)
@@ -408,6 +439,7 @@ class _FetchReader:
         "may_await_storage",
         "openings",
         "scheduled",
+        "unauthorized_count",
     )
 
     def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
@@ -429,6 +461,7 @@ class _FetchReader:
         self._has_busy_read = False
         self._has_error = False  # other than a transient one
         self.has_lease = True
+        self.unauthorized_count = 0  # topics that were denied, or whose unknown id prevented the check
         self.openings: dict[asyncio.Future[None], CachedPartition] | None = None  # found, but not yet watched
         self._remote_wait_ms = 0  # set once a partition is read from the remote tier
         self.may_await_storage = True
@@ -491,12 +524,15 @@ class _FetchReader:
         """Return whether the client may read a partition, or raise UnknownTopicId."""
         topic = cached.params.topic
         if topic is not self.checked_topic:
+            self.unauthorized_count += 1
             if self._is_from_follower:
                 self._is_checked_topic_allowed = self._context.is_authorized(CLUSTER_ACTION)
             else:
                 name = topic if isinstance(topic, str) else self._resolve_topic_id(topic)
                 self._is_checked_topic_allowed = self._context.is_authorized(TOPIC_READ, name)
             self.checked_topic = topic
+            if self._is_checked_topic_allowed:
+                self.unauthorized_count -= 1
         cached.is_authorized = self._is_checked_topic_allowed
         return cached.is_authorized
 
@@ -618,15 +654,10 @@ class _FetchReader:
         return records.local_offset
 
     def _may_pin_file(self) -> bool:
-        """Return whether to read another region. The second half of the limit is for each response's first region."""
-        limit = self._api.pinned_files
-        if not limit.is_half_used:
+        if self._api.may_pin_file(self._context, not self._bytes_read):
             return True
         if self._bytes_read:
             self._min_bytes = 0
-        elif limit.used < limit.maximum:
-            return True
-        limit.hit_count += 1
         return False
 
     def _handle_error(

@@ -6,6 +6,7 @@ and send a full fetch. A session belongs to the client that created it; for othe
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
 been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless. The same
 happens if the sessions have too many partitions in total, or if a session names many partitions that do not exist.
+Unlike in Kafka, a new session also evicts one of a much heavier tenant, and never an active one of a lighter tenant.
 
 A request reads only the *active* partitions of its session. A partition becomes *idle* once the client has all of its
 records and offsets, and active again when the partition changes or a request names it. The cost of a request therefore
@@ -21,10 +22,11 @@ from typing import Final
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.instruments import TopicStats
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
 from odradek.storage.env.clock import Rng
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 
 NO_SESSION_ID: Final = 0
@@ -103,12 +105,14 @@ class FetchSession:
         "active",
         "epoch",
         "fetch",
+        "has_grown",
         "has_invalid_topic",
         "id",
         "is_cached",
         "last_used_ms",
         "owner",
         "size",
+        "tenant",
         "topics",
         "uses_topic_ids",
     )
@@ -116,6 +120,8 @@ class FetchSession:
     def __init__(self, uses_topic_ids: bool, owner: object) -> None:
         self.id = NO_SESSION_ID
         self.owner = owner
+        self.tenant = UNKNOWN_TENANT  # set when it is cached
+        self.has_grown = False  # whether the latest request added partitions
         self.acl_epoch = -1  # the authorizer's epoch at the last read, or -1 before the first
         self.epoch = 1  # expected in the next request
         self.uses_topic_ids = uses_topic_ids
@@ -141,6 +147,7 @@ class FetchSession:
                 self._forget(forgotten_topic, index)
             self.active = [remaining for remaining in self.active if remaining.is_active]
         topic: object = None
+        self.has_grown = False
         for params in request.partitions:
             if params.topic is not topic:
                 topic = params.topic
@@ -150,6 +157,7 @@ class FetchSession:
             if cached is None:
                 cached = partitions[params.index] = CachedPartition(self, params)
                 self.size += 1
+                self.has_grown = True
                 self.active.append(cached)
             else:
                 cached.params = params
@@ -232,7 +240,7 @@ class FetchSessionCache:
         max_sessions: Maximum number of sessions.
         new_session_id: Returns a random session id. It is called again if the id is 0 or already in use.
         now_ms: Clock in milliseconds, used for idle eviction.
-        limit: Limit on the partitions of all sessions, or None for no limit.
+        limits: Counts the sessions and limits their partitions. None allows any number of partitions.
         count_partitions: Returns the number of partitions on this broker.
     """
 
@@ -241,16 +249,17 @@ class FetchSessionCache:
         max_sessions: int,
         new_session_id: Callable[[], int],
         now_ms: Callable[[], float],
-        limit: ResourceLimit | None = None,
+        limits: ResourceLimits | None = None,
         count_partitions: Callable[[], int] = lambda: sys.maxsize,
     ) -> None:
-        self._limit = limit or ResourceLimit()
+        limits = limits or ResourceLimits()
+        self._limit = limits.fetch_sessions
+        self._slots = limits.fetch_session_slots
+        self._slots.resize(max_sessions)
         self._count_partitions = count_partitions
-        self._max_sessions = max_sessions
         self._new_session_id = new_session_id
         self._now_ms = now_ms
         self._sessions: dict[int, FetchSession] = {}  # least recently used first
-        self._waiting_partition_count = 0
         self.evicted_count = 0
 
     def __len__(self) -> int:
@@ -288,7 +297,8 @@ class FetchSessionCache:
             return ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
         previous_size = session.size
         session.update(request)
-        self._limit.used += session.size - previous_size
+        if session.size != previous_size:
+            self._limit.add(session.size - previous_size, session.tenant)
         if (session.size > previous_size or session.has_invalid_topic) and not self._make_space(session, 0):
             self._remove(session)
             self.evicted_count += 1
@@ -297,68 +307,83 @@ class FetchSessionCache:
         session.last_used_ms = self._now_ms()
         self._sessions[session.id] = self._sessions.pop(session.id)
         if not session.size:
-            self._remove(session)
-            session.id = NO_SESSION_ID
+            self.close(session)
         return session
 
-    def try_add(self, session: FetchSession) -> None:
-        """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
+    def close(self, session: FetchSession) -> None:
+        """Remove a session if it is cached. The current response reports that the client has no session."""
+        if session.is_cached:
+            self._remove(session)
+        session.id = NO_SESSION_ID
+
+    def try_add(self, session: FetchSession, tenant: str) -> None:
+        """Cache a tenant's new session and assign its id, unless the cache is full and nothing can be evicted."""
+        session.tenant = tenant
         if not self._make_space(session, session.size):
             return
-        if len(self._sessions) < self._max_sessions or self._try_evict(session.size):
-            self._limit.used += session.size
+        if self._slots.used < self._slots.maximum or self._try_free_slot(session):
+            self._limit.add(session.size, tenant)
+            self._slots.add(1, tenant)
             while session.id == NO_SESSION_ID or session.id in self._sessions:
                 session.id = self._new_session_id()
             session.is_cached = True
             session.last_used_ms = self._now_ms()
             self._sessions[session.id] = session
 
-    def reserve_wait(self, session: FetchSession) -> int:
-        """Count the partitions that a delayed fetch keeps in memory, even if its session is not or no longer cached.
-
-        Args:
-            session: The fetch's session. A cached one may use twice the limit, which sessionless fetches cannot fill.
-
-        Returns:
-            The count to pass to `release_wait`, or 0 if the fetch must respond without waiting.
-        """
-        if self._waiting_partition_count + session.size > self._limit.maximum * (2 if session.is_cached else 1):
-            self._limit.hit_count += 1
-            return 0
-        self._waiting_partition_count += session.size
-        return session.size
-
-    def release_wait(self, count: int) -> None:
-        """Release the `count` partitions that `reserve_wait` returned."""
-        self._waiting_partition_count -= count
-
     def _make_space(self, session: FetchSession, added_count: int) -> bool:
-        """Return whether a session is within the partition limits, after evicting idle sessions if necessary."""
+        """Return whether a session is within the partition limits, after evicting others if necessary."""
         if session.has_invalid_topic or session.size > self._count_partitions() + MAX_UNKNOWN_PARTITIONS:
             return False
-        while self._limit.used + added_count > self._limit.maximum:
-            oldest = next(iter(self._sessions.values()), session)
-            if oldest is session or self._now_ms() - oldest.last_used_ms <= EVICTABLE_AFTER_IDLE_MS:
-                self._limit.hit_count += 1
+        while self._limit.available(session.tenant) < added_count:
+            victim = self._find_idle()
+            if victim is None and added_count:  # the growth of a cached session has not been authorized yet
+                victim = self._find_heavier(self._limit, session.tenant, added_count)
+            if victim is None or victim is session:
+                self._limit.record_hit(session.tenant)
                 return False
-            self._remove(oldest)
+            self._remove(victim)
             self.evicted_count += 1
         return True
 
     def _remove(self, session: FetchSession) -> None:
-        self._limit.used -= session.size
+        self._limit.add(-session.size, session.tenant)
+        self._slots.add(-1, session.tenant)
         del self._sessions[session.id]
         session.is_cached = False
+        if session.fetch is not None:
+            session.fetch.wake(None)  # its partitions now count towards the limit on waiting fetches
         session.close_if_unused()
 
-    def _try_evict(self, new_partition_count: int) -> bool:
-        if not self._sessions:
-            return False
-        candidate = next(iter(self._sessions.values()))
-        if self._now_ms() - candidate.last_used_ms <= EVICTABLE_AFTER_IDLE_MS:
-            candidate = min(self._sessions.values(), key=lambda session: session.size)
-            if candidate.size >= new_partition_count:
-                return False
-        self._remove(candidate)
-        self.evicted_count += 1
-        return True
+    def _try_free_slot(self, session: FetchSession) -> bool:
+        victim = self._find_idle() or self._find_heavier(self._slots, session.tenant, 1) or self._find_smaller(session)
+        if victim is not None:
+            self._remove(victim)
+            self.evicted_count += 1
+        return victim is not None
+
+    def _find_idle(self) -> FetchSession | None:
+        for oldest in self._sessions.values():
+            return oldest if self._now_ms() - oldest.last_used_ms > EVICTABLE_AFTER_IDLE_MS else None
+        return None
+
+    def _find_heavier(self, limit: ResourceLimit, tenant: str, amount: int) -> FetchSession | None:
+        """Return the heaviest tenant's oldest session and record a hit, if it holds over twice what `tenant` would.
+
+        The margin keeps similar tenants from evicting each other's sessions in turn.
+        """
+        heaviest = limit.find_heaviest_tenant()
+        if limit.used_by_tenant.get(heaviest, 0) > 2 * (limit.used_by_tenant.get(tenant, 0) + amount):
+            for session in self._sessions.values():
+                if session.tenant == heaviest:
+                    limit.record_hit(heaviest)
+                    return session
+        return None
+
+    def _find_smaller(self, session: FetchSession) -> FetchSession | None:
+        """Return the smallest session of the same tenant or of one with more sessions, if `session` is larger."""
+        counts, smallest = self._slots.used_by_tenant, session
+        own_count = counts.get(session.tenant, 0)
+        for other in self._sessions.values():
+            if other.size < smallest.size and (other.tenant == session.tenant or counts[other.tenant] > own_count):
+                smallest = other
+        return None if smallest is session else smallest

@@ -221,7 +221,9 @@ class ProduceApi:
             if must_yield and (append.validation is not None or not _is_worth_cpu_pool(append)):
                 return True
             if append.validation is None and (must_yield or not self._validate_inline(progress, now_ms)):
-                progress.wait = partial(self._validate_in_executor, appends[progress.position :], version)
+                progress.wait = partial(
+                    self._validate_in_executor, appends[progress.position :], version, context.tenant
+                )
                 break
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
@@ -274,7 +276,7 @@ class ProduceApi:
         while progress.wait is not None or progress.position < len(progress.appends):
             wait, progress.wait = progress.wait, None
             if wait is None:
-                await self._run_queue.repeat(partial(self._run_queued_time_slice, progress))
+                await self._run_queue.repeat(partial(self._run_queued_time_slice, progress), progress.context.tenant)
             else:
                 await wait()
                 self._run_time_slice(progress)  # immediately, as the append queue requires
@@ -377,7 +379,9 @@ class ProduceApi:
             results = await verification
         else:
             try:
-                results = await wait_for_disk(disk, sum([len(append.records) for append in appends]), verification)
+                results = await wait_for_disk(
+                    disk, sum([len(append.records) for append in appends]), progress.context.tenant, verification
+                )
             except StorageError:
                 results = dict.fromkeys(first_sequences, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         for append in appends:
@@ -388,16 +392,18 @@ class ProduceApi:
                 append.guard = result
         progress.appends = [append for append in appends if append.batch.error is None]
 
-    async def _validate_in_executor(self, appends: list[_Append], version: int) -> None:
+    async def _validate_in_executor(self, appends: list[_Append], version: int, tenant: str) -> None:
         """Validate at least the first batch."""
-        await self._executors.run_cpu(partial(self._validate_all, appends, version))
+        await self._executors.run_cpu(partial(self._validate_all, appends, version), tenant)
         first = appends[0]
         if first.validation is not None:
             return
         if first.batch.topic_name in self._internal_topics:  # coordinators load their records on the event loop
             first.validation = InvalidRecord("Record batch expands too much for an internal topic")
         else:
-            await self._executors.run_serial(partial(_try_validate, first, version, self._now_ms(), inline=False))
+            await self._executors.run_serial(
+                partial(_try_validate, first, version, self._now_ms(), inline=False), tenant
+            )
 
     def _validate_all(self, appends: list[_Append], version: int) -> None:
         """Validate batches in the CPU pool, while their handler waits, until one is too expensive for it."""
@@ -496,7 +502,7 @@ async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
     if not progress.size_bytes:
         progress.size_bytes = sum([len(other.records) for other in progress.appends])
     try:
-        await append.partition.durability.wait_to_produce(progress.size_bytes)
+        await append.partition.durability.wait_to_produce(progress.size_bytes, progress.context.tenant)
     except StorageError as failure:
         if isinstance(append.validation, ValidatedBatch):
             append.partition.log.on_append_failed(append.validation)

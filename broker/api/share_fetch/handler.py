@@ -232,7 +232,7 @@ class ShareFetchApi:
                 raise ShareError(
                     ErrorCode.INVALID_REQUEST, "A request that opens a session cannot acknowledge records."
                 )
-            session = self._sessions.open(group_id, member_id, context.connection_id)
+            session = self._sessions.open(group_id, member_id, context.connection_id, context.tenant)
         else:
             _check_partition_count(request.forgotten_topics_data)
             forgotten = [(topic.topic_id, i) for topic in request.forgotten_topics_data for i in topic.partitions]
@@ -480,6 +480,8 @@ class DelayedShareFetch(DelayedOperation):
                 if is_queued and self._context.authorizer is not None:  # the ACLs may have changed
                     api.resolve_topic(key, self._context)
                 api.fetch.partitions.ensure_lease()
+                if not api.fetch.may_pin_file(self._context, not reads):
+                    continue
                 read = api.reader.read(
                     share_partition,
                     max_records=max_records,

@@ -204,11 +204,8 @@ class ShareLogReader:
         Raises:
             StorageError: The read failed, or must be repeated later.
         """
-        partition, records, pinned_files = share_partition.partition, share_partition.records, self._fetch.pinned_files
+        partition, records = share_partition.partition, share_partition.records
         if partition.log.disk.is_stalled or share_partition.is_loading_pages:
-            return None
-        if pinned_files.is_half_used and not (is_first and pinned_files.used < pinned_files.maximum):
-            pinned_files.hit_count += 1
             return None
         max_offset = partition.visible_end_offset(share_partition.max_offset())
         gap_count = 0

@@ -2,7 +2,8 @@
 
 A session belongs to a group and a member id, and lasts until the member closes it or its connection closes. The
 member's records are then released. When a group's last session ends, its share-partitions are unloaded, so that a
-change of the group's offsets takes effect.
+change of the group's offsets takes effect. Unlike in Kafka, a new session in a full cache replaces one of a tenant that
+has more than twice as many.
 
 See Kafka's ShareSessionCache and SharePartitionManager.
 """
@@ -16,6 +17,7 @@ from typing import Final
 from odradek.broker.api.share_fetch.in_flight import ShareError
 from odradek.broker.api.share_fetch.partition import ShareFetchWaiter, SharePartition, ShareServices
 from odradek.broker.coordinator.share.state import SharePartitionKey
+from odradek.broker.network.memory import Holders
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import start_inline
@@ -120,12 +122,13 @@ class ShareSession:
         fetch: The delayed fetch. Only one may wait, because its partitions count once towards the limit.
     """
 
-    __slots__ = ("connection_id", "epoch", "fetch", "group", "is_open", "member_id", "partitions")
+    __slots__ = ("connection_id", "epoch", "fetch", "group", "is_open", "member_id", "partitions", "tenant")
 
-    def __init__(self, group: ShareGroupCache, member_id: str, connection_id: int) -> None:
+    def __init__(self, group: ShareGroupCache, member_id: str, connection_id: int, tenant: str) -> None:
         self.group = group
         self.member_id = member_id
         self.connection_id = connection_id
+        self.tenant = tenant
         self.epoch = 1
         self.partitions: dict[TopicIdPartition, bool] = {}
         self.is_open = True
@@ -144,6 +147,7 @@ class ShareSessionCache:
     Args:
         services: The collaborators of the share-partitions.
         config: Returns the broker's share group config.
+        session_limit: Counts the sessions. Its maximum follows the config.
         partition_limit: Counts the partitions in these sessions together with those in fetch sessions.
         watch_connection: Takes a connection id and a callback for when it closes. Returns False if it is closed.
     """
@@ -153,6 +157,7 @@ class ShareSessionCache:
         *,
         services: ShareServices,
         config: Callable[[], ShareGroupConfig],
+        session_limit: ResourceLimit,
         partition_limit: ResourceLimit,
         watch_connection: Callable[[int, Callable[[int], None]], bool],
     ) -> None:
@@ -160,30 +165,43 @@ class ShareSessionCache:
         self._stats = services.stats
         self._config = config
         self._partition_limit = partition_limit
+        self._slots: Holders[ShareSession] = Holders(session_limit)
         self._watch_connection = watch_connection
         self._groups: dict[str, ShareGroupCache] = {}
         self._by_connection: dict[int, dict[ShareSession, None]] = {}
 
-    def open(self, group_id: str, member_id: str, connection_id: int) -> ShareSession:
+    def open(self, group_id: str, member_id: str, connection_id: int, tenant: str) -> ShareSession:
         """Create an empty session. It replaces the member's previous one, whose records stay acquired.
 
         Raises:
             ShareError: There are too many sessions, or the connection has closed.
         """
         previous = self._find(group_id, member_id)
-        if previous is None and self._stats.session_count >= self._config().max_share_sessions:
-            raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED)
         if not self._watch_connection(connection_id, self._on_disconnect):
             raise ShareError(ErrorCode.SHARE_SESSION_NOT_FOUND)
         if previous is not None:
             self._remove(previous)
+        else:
+            self._free_slot(tenant)
         group = self._groups.get(group_id)
         if group is None:
             group = self._groups[group_id] = ShareGroupCache(group_id, self._services, self._groups.pop)
-        session = group.sessions[member_id] = ShareSession(group, member_id, connection_id)
+        session = group.sessions[member_id] = ShareSession(group, member_id, connection_id, tenant)
+        self._slots.update(session, 1, tenant)
         self._by_connection.setdefault(connection_id, {})[session] = None
         self._stats.session_count += 1
         return session
+
+    def _free_slot(self, tenant: str) -> None:
+        limit, maximum = self._slots.limit, self._config().max_share_sessions
+        if limit.maximum != maximum:
+            limit.resize(maximum)
+        if limit.used >= maximum:
+            heaviest = limit.find_heaviest_tenant()
+            if limit.used_by_tenant.get(heaviest, 0) <= 2 * (limit.used_by_tenant.get(tenant, 0) + 1):
+                limit.record_hit(tenant)
+                raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED)
+            self.close(self._slots.evict(heaviest))
 
     def resume(self, group_id: str, member_id: str, epoch: int) -> ShareSession:
         """Return the session of a request that does not open one, and advance its epoch.
@@ -210,11 +228,12 @@ class ShareSessionCache:
         for key in forgotten:
             partitions.pop(key, None)
         growth, limit = len(partitions) - previous_count, self._partition_limit
-        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth):
-            limit.used += growth  # closing subtracts all partitions
+        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth, session.tenant):
+            limit.add(growth, session.tenant)  # closing subtracts all partitions
             self.close(session)
             raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, "The share sessions have too many partitions.")
-        limit.used += min(0, growth)
+        if growth < 0:
+            limit.add(growth, session.tenant)
 
     def close(self, session: ShareSession) -> None:
         """End a session, unless it has already ended, and release the member's records."""
@@ -242,7 +261,8 @@ class ShareSessionCache:
         siblings.pop(session, None)
         if not siblings:
             del self._by_connection[session.connection_id]
-        self._partition_limit.used -= len(session.partitions)
+        self._partition_limit.add(-len(session.partitions), session.tenant)
+        self._slots.remove(session)
         self._stats.session_count -= 1
 
     def _on_disconnect(self, connection_id: int) -> None:

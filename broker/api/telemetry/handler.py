@@ -120,7 +120,7 @@ class TelemetryApi:
                 min(self._max_bytes * MAX_COMPRESSION_RATIO, MAX_PAYLOAD_BYTES),
             )
             try:
-                points = await self._executors.run_cpu(decode_payload)
+                points = await self._executors.run_cpu(decode_payload, context.tenant)
             except (RecordsError, MalformedMetricsError):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)

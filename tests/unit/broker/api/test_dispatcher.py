@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, MAX_LARGE_REQUESTS, RequestDispatcher
+from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, RequestDispatcher
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.network.connection import CloseConnection, PendingRequest
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
@@ -20,6 +20,7 @@ from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestErrorLog
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES
@@ -35,6 +36,7 @@ from odradek.protocol.messages.sync_group import SyncGroupRequest
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.large_requests import build_request, to_frame
 from tests.support.partition_host import LISTENER
+from tests.support.waiting import wait_until
 
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""
@@ -59,7 +61,9 @@ class DispatcherHarness:
             ApiKey.PRODUCE: Route(ApiKey.PRODUCE, 0, 13, self._handle, (), reject_below_version=3),
             ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, (), is_quota_exempt=True),
         }
-        self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: next(ticks), asyncio.to_thread)
+        self.dispatcher = RequestDispatcher(
+            routes, self.stats, self.quotas, lambda: next(ticks), lambda call, _: asyncio.to_thread(call)
+        )
 
     async def _handle(self, request: Any, context: RequestContext) -> Any:
         self.requests.append(request)
@@ -391,7 +395,7 @@ async def test_long_response_is_built_in_time_slices(
 
 
 async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: DispatcherHarness) -> None:
-    async def run_inline(call: Callable[[], Any]) -> Any:
+    async def run_inline(call: Callable[[], Any], tenant: str) -> Any:
         return call()
 
     async def wait_forever(request: Any, context: RequestContext) -> None:
@@ -413,22 +417,37 @@ async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: D
 LARGE_LIST_GROUPS = to_frame(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)[4:]
 
 
-def run_on_new_connection(harness: DispatcherHarness, frame: bytes) -> Any:
-    harness.context = RequestContext(3, LISTENER, "10.0.0.9")
+def run_on_new_connection(harness: DispatcherHarness, frame: bytes, host: str = "10.0.0.9") -> Any:
+    harness.context = RequestContext(3, LISTENER, host)
     return harness.run(frame)
 
 
 async def test_requests_that_wait_for_a_slot_are_limited(harness: DispatcherHarness) -> None:
-    harness.stats.limits.requests.maximum = 2 * 3 * len(LARGE_LIST_GROUPS)
+    harness.stats.limits.waiting_requests.resize(42 * len(LARGE_LIST_GROUPS) // 10)
     for _ in range(2):
         waiting = [run_on_new_connection(harness, LARGE_LIST_GROUPS) for _ in range(3)]
         with pytest.raises(CloseConnection):
             run_on_new_connection(harness, LARGE_LIST_GROUPS)
+        waiting.append(run_on_new_connection(harness, LARGE_LIST_GROUPS, "neighbour"))
         await asyncio.gather(*(pending.handler for pending in waiting))
 
 
+@pytest.mark.parametrize("option", ["is_listing", "is_pipelined"])
+async def test_one_tenant_cannot_take_every_slot(option: str) -> None:
+    harness = DispatcherHarness(**{option: True})
+    frame, tasks = LIST_GROUPS_V0 if option == "is_listing" else LARGE_LIST_GROUPS, []
+    for host in ["heavy"] * 5 + ["neighbour"]:
+        harness.gate = asyncio.get_running_loop().create_future()
+        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, frame, host).handler))
+    await wait_until(lambda: len(harness.contexts) > MAX_LARGE_REQUESTS)
+    assert sorted(context.tenant for context in harness.contexts) == ["heavy", "heavy", "neighbour"]
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
 async def test_unfinished_responses_are_limited(harness: DispatcherHarness) -> None:
-    harness.stats.limits.responses.maximum = 2_000_000
+    harness.stats.limits.waiting_responses.resize(1_000_000)
     harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 150)
     for is_abandoned in (True, False, False):
         accepted = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(2)]
@@ -498,7 +517,7 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
         handled.append(request.API_KEY)
         await rebalanced.wait()
 
-    async def run_inline(call: Callable[[], Any]) -> Any:
+    async def run_inline(call: Callable[[], Any], tenant: str) -> Any:
         return call()
 
     routes = {
@@ -524,7 +543,9 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
         await rebalance.wait()
 
     routes = {key: replace(ROUTES[key], handler=join) for key in (api_key, ApiKey.API_VERSIONS)}
-    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, asyncio.to_thread)
+    harness.dispatcher = RequestDispatcher(
+        routes, harness.stats, harness.quotas, lambda: 0, lambda call, _: asyncio.to_thread(call)
+    )
     data = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
     if api_key is ApiKey.JOIN_GROUP:
         request = build_request(JoinGroupRequest, {("protocols",): 1}, str, metadata=data)

@@ -33,8 +33,8 @@ class Server:
         self.peers.append(SocketPeer(self.resources, host))
         return self.peers[-1]
 
-    async def send(self, size, *, missing=0):
-        peer = self.connect()
+    async def send(self, size, *, missing=0, host="heavy"):
+        peer = self.connect(host)
         peer.unsent += size.to_bytes(4, "big") + bytes(size - missing)
         await peer.exchange()
         return peer
@@ -110,3 +110,33 @@ async def test_response_limit_closes_the_longest_stalled_connection_of_the_heavi
         while peer.connection.is_busy():
             await peer.exchange()
     assert server.responses.used == 0 and server.responses.hit_count == 1
+
+
+@pytest.mark.parametrize("size", [120_000, MIB, 2 * MIB])
+async def test_half_sent_frames_do_not_block_another_tenant(server, size):
+    while not server.requests.hit_count:
+        await server.send(size, missing=1)
+    light = await server.send(200_000, missing=1, host="light")
+    assert not is_closed_after(light, TIMEOUT_S / 2)
+    light.unsent += bytes(1)
+    await light.exchange()
+    assert light.responses == [b"ok"]
+
+
+async def test_frame_that_needs_the_whole_pool_is_not_starved(server):
+    heavy = [await server.send(900_000, missing=1) for _ in range(6)]
+    light = await server.send(3 * MIB, host="light")
+    for peer in heavy[:3]:
+        peer.close()
+        await light.exchange()
+    assert light.responses == [b"ok"]
+
+
+async def test_buffered_bytes_move_to_the_principal_at_login(server):
+    peer = server.connect()
+    peer.connection.require_login(object(), server.resources, TIMEOUT_S)
+    peer.connection.complete_handshake()
+    peer.unsent += bytes(3)
+    await peer.exchange()
+    peer.connection.complete_login("User:alice")
+    assert server.requests.used_by_tenant == {"User:alice": 3}

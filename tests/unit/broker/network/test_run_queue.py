@@ -1,11 +1,15 @@
 """Tests for round-robin scheduling by time."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS, RunQueue
+from odradek.broker.runtime import slicing
+from tests.support.socket_peer import SocketPeer, create_resources
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(("other_slices", "expected"), [(0, ".a.b.c.a.b.c."), (2, ".ab.ca.bc."), (50, ".abc.abc.")])
@@ -40,3 +44,36 @@ async def test_overrun_that_the_handler_and_the_connection_report_counts_once() 
     assert not queue.is_overrun
     queue.record_overrun(TIME_SLICE_NS, MAX_OVERRUN_NS)
     assert queue.is_overrun
+
+
+async def test_many_readable_connections_do_not_delay_another_tenant() -> None:
+    served: list[str] = []  # each request takes a millisecond
+    resources = create_resources(
+        SimpleNamespace(
+            monotonic_ns=lambda: len(served) * 1_000_000, execute=lambda _, context: served.append(context.tenant) or []
+        )
+    )
+    peers = [SocketPeer(resources, host) for host in ["heavy"] * 50 + ["light"] + ["heavy"] * 50]
+    for peer in peers:
+        peer.queue(b"request")
+        peer.write()
+    await wait_until(lambda: len(served) == len(peers))
+    for peer in peers:
+        peer.close()
+    assert served.index("light") < 20
+
+
+async def test_busy_handlers_take_turns_by_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slicing, "SCAN_SLICE_NS", 0)
+    queue, finished = RunQueue(), []
+
+    async def handle(tenant: str) -> None:
+        for _ in range(3):
+            await asyncio.sleep(0)
+        finished.append(tenant)
+
+    async def run(tenant: str) -> None:
+        await slicing.run_in_turns(handle(tenant), lambda: queue.wait_for_turn(tenant))
+
+    await asyncio.gather(*map(run, ["heavy"] * 20 + ["light"]))
+    assert finished[0] == "light"

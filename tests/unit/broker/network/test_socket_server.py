@@ -61,7 +61,7 @@ class UnusedPageLoader:
 
     max_prefetch_bytes = 0
 
-    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int, tenant: str) -> None:
         raise AssertionError("no file was expected")
 
     def start_prefetch(self, region: Any, position: int, end: int) -> None:
@@ -98,9 +98,10 @@ class ServerHarness:
         )
         return self.server.bind()
 
-    async def connect(self, bound: ListenerConfig, host: str = "127.0.0.1") -> socket.socket:
+    async def connect(self, bound: ListenerConfig, host: str = "127.0.0.1", source: str = "") -> socket.socket:
         peer = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         peer.setblocking(False)
+        peer.bind((source, 0))
         self.peers.append(peer)
         await self.loop.sock_connect(peer, (host, bound.port))
         return peer
@@ -316,7 +317,7 @@ async def test_rejection_log_includes_limit_and_is_rate_limited(
     assert "limit=max.connections=1 total_refused=1" in line
 
 
-async def test_listener_rate_limit_pauses_accepting(harness: ServerHarness) -> None:
+async def test_listener_rate_limit_delays_connections(harness: ServerHarness) -> None:
     first, second = harness.open(
         listener("A"),
         listener("B"),
@@ -402,3 +403,19 @@ async def test_idle_timeout_closes_a_client_that_stops_reading(harness: ServerHa
     harness.echo.execute = lambda data, context: [bytes(32 << 20)]
     await harness.round_trip(await harness.connect(bound), b"hello")
     await wait_until(lambda: harness.server.connection_count == 0)
+
+
+async def test_new_tenant_replaces_connections_of_the_heaviest_until_they_are_equal(harness: ServerHarness) -> None:
+    (bound,) = harness.open(limits=ConnectionLimits(max_connections=4))
+    peers = [await harness.connect(bound, source=f"127.0.0.{host}") for host in "11112221"]
+    assert await harness.is_closed(peers[-1])
+    assert [index for index, peer in enumerate(peers) if await harness.round_trip(peer, b"hello")] == [0, 1, 4, 5]
+
+
+async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) -> None:
+    (bound,) = harness.open(limits=ConnectionLimits(max_connection_creation_rate=1))
+    harness.rates.record_listener_connection = lambda listener: 1
+    for host in "1" * 20 + "2":  # without suspending, so that all are accepted together
+        harness.peers.append(socket.create_connection(("127.0.0.1", bound.port), None, (f"127.0.0.{host}", 0)))
+    await wait_until(lambda: harness.server.connection_count == 21)
+    assert [connection.client_host for connection in harness.server].index("127.0.0.2") == 1

@@ -91,3 +91,16 @@ async def test_close_does_not_wait_for_a_worker_that_needs_the_event_loop() -> N
     executors.close()
     with pytest.raises(TimeoutError):
         await call
+
+
+async def test_one_tenant_cannot_take_every_cpu_thread_even_by_cancelling() -> None:
+    executors, gate = Executors(), threading.Event()
+    try:
+        for _ in range(20):
+            call = asyncio.ensure_future(executors.run_cpu(gate.wait, "heavy"))
+            await asyncio.sleep(0)
+            call.cancel()
+        assert await asyncio.wait_for(executors.run_cpu(lambda: 1, "light"), 30) == 1
+    finally:
+        gate.set()
+        executors.close()

@@ -197,3 +197,13 @@ async def test_pending_records_need_the_debugging_replica_id_and_alter_configs(
     consumer.replica_id = replica_id
     consumer.set_acls(rules)
     assert summarize(await consumer.fetch(("s", 0, 0), version=version)) == [expected]
+
+
+@by_name_and_id
+@pytest.mark.parametrize("is_incremental", [False, True])
+async def test_denied_partition_holds_no_session(consumer: SecuredConsumer, version: int, is_incremental: bool) -> None:
+    consumer.hosted.create("c")
+    session = (await consumer.open_session(version), 1) if is_incremental else (0, 0)
+    response = await consumer.fetch(("c", 0, 0), session=session, version=version)
+    assert summarize(response) == [(DENIED, -1, [])]
+    assert response.session_id == len(consumer.sessions) == consumer.sessions.partition_count == 0

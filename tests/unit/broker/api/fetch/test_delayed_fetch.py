@@ -12,14 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK
-from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.config.views import LogConfig
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.region import FileRegion
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
@@ -399,7 +397,7 @@ async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: Par
 async def test_sessionless_fetch_does_not_wait_above_the_partition_limit(hosted: PartitionHost) -> None:
     hosted.create("a")
     fetcher = Fetcher(hosted)
-    fetcher.api.sessions = FetchSessionCache(4, count(1).__next__, lambda: 0.0, ResourceLimit("", 1))
+    fetcher.api.waiting_partitions.resize(2)
     request = FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[fetch_topic("a", fetch_partition(0, 0))])
     for _ in range(2):
         waiting = fetcher.begin(request, VERSION)

@@ -43,7 +43,9 @@ async def test_half_close_cancels_only_a_fetch_that_may_wait(
     }
     quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), monotonic_ns)
     peer = SocketPeer(
-        create_resources(RequestDispatcher(routes, BrokerStats(), quotas, monotonic_ns, asyncio.to_thread))
+        create_resources(
+            RequestDispatcher(routes, BrokerStats(), quotas, monotonic_ns, lambda call, _: asyncio.to_thread(call))
+        )
     )
     topic = FetchTopic(topic="t", partitions=[FetchPartition(partition=index) for index in range(PARTITION_COUNT)])
     request = FetchRequest(max_wait_ms=max_wait_ms, min_bytes=min_bytes, topics=[topic])

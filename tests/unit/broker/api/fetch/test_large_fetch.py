@@ -3,7 +3,7 @@
 import asyncio
 from itertools import count
 
-from odradek.broker.api.dispatcher import MAX_LARGE_REQUESTS, RequestDispatcher
+from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP, FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
@@ -13,6 +13,7 @@ from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic
@@ -36,7 +37,7 @@ class Server:
         quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: 0)
         self.dispatcher = RequestDispatcher(routes, BrokerStats(), quotas, lambda: 0, self.decode)
 
-    async def decode(self, call):
+    async def decode(self, call, tenant: str):
         self.requests.append(call())
         return self.requests[-1]
 

@@ -59,7 +59,9 @@ class FakeConnection:
             ApiKey.PRODUCE: route,
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce, ()),
         }
-        self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: 0, asyncio.to_thread)
+        self.dispatcher = RequestDispatcher(
+            routes, self.stats, self.quotas, lambda: 0, lambda call, _: asyncio.to_thread(call)
+        )
         self.context = RequestContext(1, LISTENER, "127.0.0.1", time_slice_end_ns=hosted.clock.monotonic_ns() + 1)
         self.mutes: list[int] = []
         self.throttle_ms = 0  # from the last response

@@ -253,7 +253,7 @@ async def test_batches_survive_buffer_reuse_during_executor_validation(
         await asyncio.sleep(0)
         return await run_in_executor(*arguments)
 
-    monkeypatch.setattr(loop, "run_in_executor", suspend_then_run)
+    monkeypatch.setattr(loop, "run_in_executor", lambda *args: asyncio.ensure_future(suspend_then_run(*args)))
     compressed = producer.hosted.create("compressed", config=LogConfig(compression_type="zstd"))
     plain = producer.hosted.create("plain")
     noise = bytes(range(256)) * 40

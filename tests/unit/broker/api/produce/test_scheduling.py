@@ -27,7 +27,7 @@ class CpuPool:
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def run(self, call):
+    async def run(self, call, tenant: str):
         self.call_count += 1
         await asyncio.sleep(0)
         await self.gate.wait()

@@ -76,6 +76,7 @@ class Queue:
             sessions=ShareSessionCache(
                 services=services,
                 config=lambda: self.config,
+                session_limit=ResourceLimit(),
                 partition_limit=self.partition_limit,
                 watch_connection=lambda *_: True,
             ),
