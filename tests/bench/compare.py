@@ -4,25 +4,32 @@ The two brokers take turns on one core, and the load runs on another. Each round
 processes of the same code can differ by several percent. A ratio is this checkout's value divided by the baseline's
 within a pair of turns. It is noise if its quartiles include 1; `--baseline .` shows the noise of a machine.
 
-The cluster part runs one broker on PostgreSQL without fsync and on a file:// object store.
+The cluster part runs one broker on PostgreSQL without fsync and on a file:// object store. The instructions part needs
+Valgrind, and runs only if --only names it. It resolves differences of 1%, but excludes the kernel and cache misses.
 """
 
 import argparse
 import contextlib
+import re
+import subprocess
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
-from tests.bench.harness import machine, process, workloads
+from tests.bench.harness import machine, process, requests, workloads
 from tests.bench.harness.bench import Bench, Turn, take_turns
-from tests.bench.harness.brokers import Broker, prepare_checkout
+from tests.bench.harness.brokers import START_TIMEOUT_S, Broker, prepare_checkout
 from tests.bench.harness.report import log
 from tests.bench.harness.services import run_postgres
 from tests.bench.harness.workloads import FULL_BATCH, SINGLE_RECORD, Preparation, Workload, produce_load
 from tests.bench.micro.footprint import start_and_idle
+from tests.support import batches
 from tests.support.cluster import Cluster
-from tests.support.raw_client import RawClient
+from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
 
 PAIRS_PER_ROUND = 2
+WARM_UP_REQUESTS = 200
+COUNTED_REQUESTS = 4_000
 
 
 def prepare_small_fetch(bench: Bench, broker: Broker, client: RawClient) -> Workload:
@@ -85,7 +92,57 @@ def run_startup(bench: Bench) -> None:
         bench.add("idle resident memory", "MB", ours[1], "<= 60", reference=theirs[1])
 
 
-PARTS = {"startup": run_startup, "throughput": run_throughput, "cluster": run_cluster}
+def count_instructions(bench: Bench, checkout: Path | None) -> dict[str, float]:
+    """Return the instructions that a broker executes per request of one record, without pipelining."""
+
+    def control(option: str) -> None:
+        subprocess.run(["callgrind_control", option, str(broker.pid)], check=True, capture_output=True)
+
+    def count(frames: Sequence[bytes]) -> float:
+        for part, option in ((frames[:WARM_UP_REQUESTS], "--zero"), (frames[WARM_UP_REQUESTS:], "--dump")):
+            for frame in part:
+                requests.exchange(client, frame)
+            control(option)
+        dump = max(broker.directory.glob("callgrind.out.*.*")).read_text()
+        return int(re.search(r"^totals: (\d+)", dump, re.MULTILINE)[1]) / len(part)
+
+    def produce(batch: bytes) -> bytes:
+        return client.frame("produce", 9, **produce_values("t", {0: batch}))[1]
+
+    def fetch(offset: int, **session: int) -> bytes:
+        topics = [{"topic": "t", "partitions": [fetch_row(0, offset, partition_max_bytes=1)]}]
+        return client.frame("fetch", 12, **fetch_values(topics, version=12, **session))[1]
+
+    with bench.open_broker(checkout=checkout, environment={"PYTHONHASHSEED": "0"}) as broker:
+        command = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--trace-children=yes", *broker.command()]
+        broker.command = lambda: command
+        broker.start(timeout_s=START_TIMEOUT_S)
+        with broker.connect() as client:
+            client.create_topic("t")
+            numbers = range(WARM_UP_REQUESTS + bench.scaled(COUNTED_REQUESTS))
+            build = partial(batches.from_values, bytes(100), timestamp=requests.now_ms())
+            idempotent = partial(build, producer_id=client.producer_id(), producer_epoch=0)
+            control("--instr=on")
+            counts = {
+                "produce": count([produce(build())] * len(numbers)),
+                "produce, idempotent": count([produce(idempotent(base_sequence=n)) for n in numbers]),
+                "fetch": count([fetch(n) for n in numbers]),
+            }
+            client.socket.sendall(fetch(0, session_epoch=0))
+            session_id = client.receive("fetch", 12)[1].session_id
+            counts["fetch, session"] = count([fetch(n, session_id=session_id, session_epoch=n + 1) for n in numbers])
+            assert session_id and client.end_offset("t") == 2 * len(numbers)
+            return counts
+
+
+def run_instructions(bench: Bench) -> None:
+    if bench.options.only:
+        ours, theirs = (count_instructions(bench, checkout) for checkout in (None, bench.options.baseline))
+        for name, count in ours.items():
+            bench.add(name, "instructions", count, f"{count / theirs[name] - 1:+.1%}", reference=theirs[name])
+
+
+PARTS = {"startup": run_startup, "throughput": run_throughput, "cluster": run_cluster, "instructions": run_instructions}
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:

@@ -3,7 +3,7 @@
 import contextlib
 import gc
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, PatternType, ResourceType
@@ -53,13 +53,19 @@ class Run:
             requests.create_acls(client, rules)
 
     @contextlib.contextmanager
+    def open_probe(self) -> Iterator[Callable[[], object]]:
+        """Yield a function that performs one round trip of the probe."""
+        with self.connect() as client:
+            yield partial(client.append, PROBE_TOPIC, batches.from_values("probe", timestamp=requests.now_ms()), acks=1)
+
+    @contextlib.contextmanager
     def measure(self, label: str) -> Iterator[None]:
         """Run the probe during the block and print one row of results."""
         if self._acl_principal is not None:
             self._create_acls(self._acl_principal)
             self._acl_principal = None
-        with self.connect() as client:
-            probe = partial(self._probe, client, batches.from_values("probe", timestamp=requests.now_ms()))
+        with self.open_probe() as send:
+            probe = partial(self._probe, send)
             probe()
             with requests.repeat_in_process(probe, PROBE_INTERVAL_S) as samples:
                 process.reset_peak(self.broker.pid)
@@ -78,9 +84,9 @@ class Run:
         numbers = (f"{wait_ms:.0f}", f"{loop_ms:.0f}", f"{rss_mb:.0f}", f"{elapsed_s:.1f}")
         TABLE.print_row(*numbers, "ok" if is_met else "MISS", f"{label}: {self.outcome}" if self.outcome else label)
 
-    def _probe(self, client: RawClient, batch: bytes) -> tuple[float, float]:
+    def _probe(self, send: Callable[[], object]) -> tuple[float, float]:
         """Return the milliseconds of a round trip, and the event loop's CPU time during it."""
         loop_started_s, started = process.main_thread_cpu_s(self.broker.pid), time.perf_counter()
-        client.append(PROBE_TOPIC, batch, acks=1)
+        send()
         wait_s = time.perf_counter() - started
         return 1000 * wait_s, 1000 * (process.main_thread_cpu_s(self.broker.pid) - loop_started_s)

@@ -4,6 +4,8 @@ Each scenario gets a fresh broker. While its load runs, a probe process produces
 probe's longest round trip. "Loop CPU" is the most CPU time that the event loop thread used during one round trip.
 Unlike the wait, it hardly depends on other work on the machine. The suite fails if a wait exceeds 100 ms or the
 RSS reaches 400 MB.
+
+`--only tenant` selects the scenarios in which one tenant exhausts each limit and floods each route.
 """
 
 import argparse
@@ -16,7 +18,7 @@ from functools import partial
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.messages import REQUESTS
 from tests.bench.harness.bench import Bench
-from tests.bench.isolation import bombs, memory, requests
+from tests.bench.isolation import bombs, memory, requests, tenants
 from tests.bench.isolation.hung_disk import hung_disk
 from tests.bench.isolation.run import Run
 
@@ -77,6 +79,7 @@ PARTS = {
     "memory-offsets": Scenario(memory.offsets),
     "memory-descriptors": Scenario(memory.descriptors, should_start=False),
     "hung-disk": Scenario(hung_disk, should_start=False),
+    **tenants.PARTS,
 }
 
 

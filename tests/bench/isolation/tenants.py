@@ -1,0 +1,151 @@
+"""The attacks of tests/support/tenant_attacks/ against the default limits, and three attacks on the HTTP port.
+
+The probe is another tenant. It produces, fetches and commits in turn. After each measurement, while the attack
+continues, a new tenant must be able to use every kind of client and the console.
+"""
+
+import struct
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from odradek.testing.certificates import CertificateAuthority
+from tests.bench.harness.bench import Bench
+from tests.bench.harness.services import run_postgres
+from tests.bench.isolation.run import Run
+from tests.support.cluster import Cluster
+from tests.support.groups import RawClassicMember, subscription
+from tests.support.http_client import basic
+from tests.support.quotas import set_quota
+from tests.support.tenant_attacks import floods
+from tests.support.tenant_attacks.deployment import TOPIC, Deployment, create_tls_context
+from tests.support.tenant_attacks.neighbour import build_batch, work_as_neighbour
+from tests.support.tenant_attacks.registry import Area, Attack, load_areas
+from tests.support.tls import store_properties
+from tests.support.tls_records import RecordEncoder
+
+ATTACK_S = 1.0
+"""How long an attack continues after it has exhausted its limit."""
+FLOOD_S = 0.3
+GUESSING_S = 5
+
+
+class TenantRun(Run):
+    """Measures the node that the attacks connect to."""
+
+    def __init__(self, bench: Bench, deployment: Deployment) -> None:
+        super().__init__(bench, deployment.leader)
+        self.deployment = deployment
+        self._tenant = deployment.create_tenant()
+
+    @contextmanager
+    def open_probe(self) -> Iterator[Callable[[], object]]:
+        with self._tenant.connect() as client, self._tenant.connect(self.deployment.group_coordinator) as coordinator:
+
+            def send_requests() -> Iterator[None]:
+                while True:
+                    offset = client.append(TOPIC, build_batch(), acks=1)
+                    yield
+                    assert client.fetch(TOPIC, offset, max_bytes=1).error_code == 0
+                    yield
+                    assert RawClassicMember(coordinator, "probe").commit(TOPIC, offset) == 0
+                    yield
+
+            yield partial(next, send_requests())
+
+
+@contextmanager
+def deploy(bench: Bench, area: Area, *, is_cluster: bool = False) -> Iterator[TenantRun]:
+    with ExitStack() as stack:
+        properties = {}
+        if is_cluster:
+            directory, postgres = map(stack.enter_context, (bench.create_directory(), run_postgres()))
+            properties = Cluster(directory, postgres).properties
+        node_ids = ("1", "2", "3") if is_cluster else ("1",)
+        nodes = [stack.enter_context(bench.open_broker({**properties, "node.id": node_id})) for node_id in node_ids]
+        deployment = Deployment(nodes)
+        for node in nodes:
+            area.configure(node)
+        deployment.start()
+        work_as_neighbour(deployment)  # imports the console and creates the internal topics
+        yield TenantRun(bench, deployment)
+
+
+def exhaust_limit(area: Area, attack: Attack, bench: Bench) -> None:
+    with deploy(bench, area, is_cluster=attack.needs_cluster) as run, ExitStack() as stack:
+        with run.measure(f"{attack.limit}: {attack.name}"):
+            stack.enter_context(attack.run(run.deployment))
+            time.sleep(ATTACK_S)
+        work_as_neighbour(run.deployment)
+
+
+def flood_each(flood: Callable[..., None], routes: Sequence[str], bench: Bench) -> None:
+    with deploy(bench, Area()) as run:
+        for route in routes:
+            with run.measure(f"flood of {route}"), run.deployment.create_tenant() as attacker:
+                flood(attacker, [route])
+                time.sleep(FLOOD_S)
+
+
+def stream_key_updates(bench: Bench) -> None:
+    https = store_properties(bench.directory, CertificateAuthority()) | {"odradek.http.ssl.enable": "true"}
+    with (
+        deploy(bench, Area(configure=lambda node: node.properties.update(https))) as run,
+        run.deployment.create_tenant(is_stranger=True) as attacker,
+    ):
+        context, raw, sent_bytes = create_tls_context(), attacker.open_socket(run.broker.http_port), 0
+        context.keylog_filename = keylog = run.broker.directory / "keys"
+        attacker.enter_context(context.wrap_socket(raw.dup()))
+        encoder = RecordEncoder(keylog)
+        with run.measure("7 MB of TLS KeyUpdate records on the HTTPS port"):
+            try:
+                while sent_bytes < 7_000_000:
+                    records = b"".join(encoder.key_update() for _ in range(20_000))
+                    sent_bytes += len(records)
+                    raw.sendall(records)
+            except OSError:
+                run.outcome = f"closed within {sent_bytes / 1e6:.1f} MB"
+
+
+def request_page_with_long_client_id(bench: Bench) -> None:
+    with deploy(bench, Area()) as run, run.deployment.create_tenant() as attacker:
+        client, topic = attacker.connect(), attacker.create_topic(500, "t")
+        client.client_id = "\x01" * 32_000  # JSON needs six bytes for each
+        assignment = struct.pack(">hihsi500ii", 0, 1, 1, topic.encode(), 500, *range(500), -1)
+        RawClassicMember(client, "g", [("range", subscription(topic))]).become_stable(assignment)
+        for accept in ("application/json", "text/html"):
+            with run.measure(f"a group with a 32 KB client id and 500 partitions as {accept}"):
+                status, text, _ = attacker.http("/groups/g", headers={"Accept": accept})
+                run.outcome = f"status {status}, {len(text) / 1e6:.2f} MB"
+
+
+def guess_passwords(bench: Bench) -> None:
+    statuses: list[int] = []
+
+    def guess() -> None:
+        statuses.append(attacker.http("/", headers={"Authorization": basic("broker", "wrong")}).status)
+
+    with deploy(bench, Area()) as run, run.deployment.create_tenant() as admin:
+        attacker = run.deployment.create_tenant(is_stranger=True)
+        set_quota(admin.connect(), {"ip": attacker.host}, connection_creation_rate=2)
+        with attacker:
+            with run.measure(f"guessing passwords over HTTP for {GUESSING_S} s with connection_creation_rate=2"):
+                attacker.repeat(guess, 8)
+                time.sleep(GUESSING_S)
+                run.outcome = f"{statuses.count(401)} guesses"
+            work_as_neighbour(run.deployment)
+
+
+PARTS = {
+    **{
+        f"tenant-{name}-{attack.name}": partial(exhaust_limit, area, attack)
+        for name, area in load_areas().items()
+        for attack in area.attacks
+    },
+    "tenant-routes-kafka": partial(flood_each, floods.flood_kafka_routes, floods.KAFKA_ROUTES),
+    "tenant-routes-http": partial(flood_each, floods.flood_http_routes, floods.HTTP_ROUTES),
+    "tenant-key-updates": stream_key_updates,
+    "tenant-long-client-id": request_page_with_long_client_id,
+    "tenant-password-guesses": guess_passwords,
+}
