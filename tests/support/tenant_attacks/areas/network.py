@@ -14,6 +14,8 @@ AREA = Area(
         "odradek.request.max.elements": 10_000,
         "odradek.response.max.bytes": 8 * MIB,
         "odradek.fetch.sessions.max.partitions": 2000,
+        "max.incremental.fetch.session.cache.slots": 100,
+        "group.share.max.share.sessions": 20,
     }
 )
 ASSIGNMENT_BYTES = 900_000
@@ -59,3 +61,33 @@ def open_large_fetch_sessions(attacker: Tenant, maximum: int) -> None:
         _, frame = client.frame("fetch", 11, **fetch_values(topics, version=11, session_epoch=0))
         for _ in range(count):
             exchange(client, frame)
+
+
+@AREA.attack("waiting.fetch.partitions")
+def wait_without_sessions(attacker: Tenant, maximum: int) -> None:
+    count = min(1000, maximum // 40)
+    topics = [{"topic": attacker.create_topic(count), "partitions": [fetch_row(index, 0) for index in range(count)]}]
+    _, frame = attacker.connect().frame("fetch", 11, **fetch_values(topics, version=11, max_wait_ms=600_000))
+    for _ in range(maximum // count + 1):
+        attacker.send_unread(frame)
+
+
+@AREA.attack("max.incremental.fetch.session.cache.slots", evidence=Evidence.SLOTS)
+def open_many_fetch_sessions(attacker: Tenant, maximum: int) -> None:
+    client, topics = attacker.connect(), [{"topic": TOPIC, "partitions": [fetch_row(1, 0), fetch_row(2, 0)]}]
+    for _ in range(maximum):
+        client.request("fetch", 11, **fetch_values(topics, version=11, session_epoch=0))
+
+
+@AREA.attack("group.share.max.share.sessions")
+def open_share_sessions(attacker: Tenant, maximum: int) -> None:
+    client, group = attacker.connect(), attacker.new_id()
+    while not client.request("share_fetch", 1, group_id=group, member_id=attacker.new_id()).error_code:
+        pass
+
+
+@AREA.attack("login.request.bytes", is_stranger=True)
+def send_partial_logins(attacker: Tenant, maximum: int) -> None:
+    size = MIB // 2
+    for _ in range(maximum // size):
+        attacker.send_unread(size.to_bytes(4) + bytes(size // 3))

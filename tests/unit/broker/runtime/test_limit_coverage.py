@@ -14,7 +14,14 @@ WITHOUT_USAGE = {
     "odradek.response.max.bytes": "applies to one response",
 }
 BACKGROUND = "paces the broker's background work; no request waits for it"
+THREADS = "serves the tenants in turn on the threads of one pool; rejects nothing, and is normally full under load"
 OUTSIDE_THE_TABLE = {
+    "api/dispatcher.py:listings": "one queue per API, which serves the tenants in turn; the route floods fill them",
+    "network/memory.py:_ordinary": "a part of queued.max.request.bytes, which reports the usage and hits",
+    "network/memory.py:_oversized": "a part of queued.max.request.bytes, which reports the usage and hits",
+    "network/prefetch.py:lambda": THREADS,
+    "runtime/executors.py:_cpu_slots": THREADS,
+    "runtime/executors.py:_serial_slots": THREADS,
     "background/moves/manager.py:_swap_slots": BACKGROUND,
     "background/tiering/copier.py:_slots": BACKGROUND,
     "background/tiering/deletion.py:_slots": BACKGROUND,
