@@ -62,7 +62,7 @@ def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counte
         if not index % ITEMS_PER_YIELD:
             yield None
         for request in connection.pending:
-            if request.outcome is None:
+            if request.outcome is None and request.context.api_key >= 0:  # a login has no API key
                 counts[request.context.api_key] += 1
     yield counts
 

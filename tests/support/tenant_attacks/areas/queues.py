@@ -70,9 +70,7 @@ def queue_large_requests(attacker: Tenant, maximum: int) -> None:
     frame = build_large_request(attacker)
 
     def send() -> None:
-        clients = [attacker.connect() for _ in range(16)]
-        for client in clients:
-            with client:
-                client.socket.sendall(frame)
+        with attacker.connect() as client:  # the request outlives its connection
+            client.socket.sendall(frame)
 
-    attacker.repeat(send, pause_s=0.1)
+    attacker.repeat(send, 3)

@@ -43,6 +43,7 @@ def test_pending_requests_are_counted_by_api_excluding_finished_ones() -> None:
     connections = [
         connection(pending=[request(1)]),
         connection(pending=[request(11)]),
+        connection(pending=[request(-1)]),  # a login
         connection(pending=[request(0), request(0, [b"response"]), request(0, []), request(0)]),
         connection(),
     ]
