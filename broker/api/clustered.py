@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
+from itertools import repeat
 from typing import Final
 
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
@@ -43,8 +44,8 @@ from odradek.broker.partition.errors import (
 from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender
-from odradek.broker.runtime.slicing import collect, sliced
-from odradek.broker.security.acl import CLUSTER_ACTION
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DELETE, TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
 from odradek.protocol.messages.delete_records import DeleteRecordsRequest, DeleteRecordsResponse
@@ -88,7 +89,12 @@ class ClusteredProduceApi:
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """See `ProduceApi.produce`."""
-        if len(call.batches) <= BATCHES_PER_STEP and all(map(self._is_hosted, call.batches)):
+        if len(call.batches) <= BATCHES_PER_STEP and not any(map(self._must_wait, call.batches, repeat(context))):
+            return self._api.produce(call, context)
+        transactional_id = call.transactional_id
+        if transactional_id is not None and not context.is_authorized(
+            TRANSACTIONAL_ID_WRITE, transactional_id, audit=False
+        ):
             return self._api.produce(call, context)
         context.continues_after_disconnect = True
         if not context.owns_frame:
@@ -97,25 +103,34 @@ class ClusteredProduceApi:
                 batch.records = None if batch.records is None else memoryview(bytearray(batch.records))
         return self._produce_when_open(call, context)
 
-    def _is_hosted(self, batch: ProduceBatch) -> bool:
+    def _must_wait(self, batch: ProduceBatch, context: RequestContext) -> bool:
+        """Return whether a batch's partition is not hosted, unless the client may not write to it."""
         name = batch.topic_name
         if batch.topic_id is not None:
             topic = self._image().topics_by_id.get(batch.topic_id)
-            name = "" if topic is None else topic.name
-        return self._partitions.find((name, batch.index)) is not None
+            if topic is None:
+                return context.could_be_authorized(TOPIC_WRITE)
+            name = topic.name
+        is_missing = self._partitions.find((name, batch.index)) is None
+        return is_missing and context.is_authorized(TOPIC_WRITE, name, audit=False)
 
     async def _produce_when_open(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
-        are_hosted = await collect(map(self._is_hosted, call.batches))
-        missing = [_to_ref(batch) for batch, is_hosted in zip(call.batches, are_hosted, strict=True) if not is_hosted]
+        missing = [_to_ref(batch) async for batch in sliced(call.batches) if self._must_wait(batch, context)]
         await self._hosting.wait_for_missing(missing, to_timeout_s(call.timeout_ms))
         return await self._api.produce_in_steps(call, context)
 
 
 def record_rejection(
-    hosting: ClusterHosting, batch: ProduceBatch, records: memoryview | None, failure: Exception
+    hosting: ClusterHosting,
+    context: RequestContext,
+    batch: ProduceBatch,
+    records: memoryview | None,
+    failure: Exception,
 ) -> Exception:
     """Record a rejection, because the producer's next batch may find the partition available."""
     if records is None or len(records) < HEADER.size:
+        return failure
+    if isinstance(failure, UnknownTopicId) and not context.could_be_authorized(TOPIC_WRITE):
         return failure
     header = header_from_fields(HEADER.unpack_from(records))
     if header.magic != MAGIC_V2 or header.producer_id < 0:
@@ -153,9 +168,9 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
 
     async def delete_records(self, request: DeleteRecordsRequest, context: RequestContext) -> DeleteRecordsResponse:
         """Also wait for the partitions that are being opened."""
+        allowed = [t async for t in sliced(request.topics) if context.is_authorized(TOPIC_DELETE, t.name, audit=False)]
         await self._hosting.wait_until_open(
-            ((topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions),
-            request.timeout_ms,
+            ((topic.name, entry.partition_index) for topic in allowed for entry in topic.partitions), request.timeout_ms
         )
         return await super().delete_records(request, context)
 

@@ -336,11 +336,15 @@ class MetadataApi:
         version = context.api_version
         requested_topics = request.topics
         if requested_topics is None or (version == 0 and not requested_topics):
-            await self._controller.refresh()
+            await self._refresh_if_describable([None], context)
             return await self._get_all_topics_response(request, context)
         image = self._controller.image
-        if any(t.name not in image.topics_by_name and t.topic_id not in image.topics_by_id for t in requested_topics):
-            await self._controller.refresh()  # another broker may just have created the topic
+        if unknown := [  # another broker may just have created them
+            (t.name or "") if t.topic_id == ZERO_UUID else None
+            for t in requested_topics
+            if not (t.name in image.topics_by_name if t.topic_id == ZERO_UUID else t.topic_id in image.topics_by_id)
+        ]:
+            await self._refresh_if_describable(unknown, context)
         if not requested_topics:
             topics = []
         elif version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and any(
@@ -392,7 +396,8 @@ class MetadataApi:
         self, request: DescribeTopicPartitionsRequest, context: RequestContext
     ) -> DescribeTopicPartitionsResponse:
         """Return one page of partitions, sorted by topic name."""
-        await self._controller.refresh()
+        names: list[str | None] = [topic.name for topic in request.topics]
+        await self._refresh_if_describable(names or [None], context)
         return await describe_topic_partitions(
             self._controller.image,
             request,
@@ -400,6 +405,17 @@ class MetadataApi:
             max_partitions=self._config.max_request_partition_size_limit,
             find_problem=self._controller.find_partition_problem,
         )
+
+    async def _refresh_if_describable(self, names: Iterable[str | None], context: RequestContext) -> None:
+        """Wait for the changes of other brokers, unless all these topics are denied. None stands for any topic."""
+        are_describable = await collect(
+            context.could_be_authorized(TOPIC_DESCRIBE)
+            if name is None
+            else context.is_authorized(TOPIC_DESCRIBE, name, audit=False)
+            for name in dict.fromkeys(names)
+        )
+        if any(are_describable):
+            await self._controller.refresh()
 
     async def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
         """Return the encoded all-topics response, which is cached until the image changes."""

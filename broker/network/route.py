@@ -109,6 +109,11 @@ class RequestContext:
             self.principal, self.client_host, permission, name, self.api_key if audit else None
         )
 
+    def could_be_authorized(self, permission: Permission) -> bool:
+        """Return False if the client is denied an operation whatever the resource's name, as for an unknown topic id."""
+        authorizer = self.authorizer
+        return authorizer is None or authorizer.could_authorize(self.principal, self.client_host, permission)
+
     def get_filter(self, permission: Permission) -> Callable[[str], bool] | None:
         """Return a function that tests a resource name without auditing, or None if there is no authorizer.
 

@@ -126,6 +126,13 @@ class StandardAuthorizer:
         """
         return self._get_decision(principal, host, permission, None)
 
+    def could_authorize(self, principal: str, host: str, permission: Permission) -> bool:
+        """Like `authorize_by_resource_type`, but also consider the operations that imply this one."""
+        return any(
+            self._get_decision(principal, host, Permission(AclOperation(operation), permission.resource_type), None)
+            for operation in (permission.operation, *_IMPLIED_BY.get(permission.operation, ()))
+        )
+
     def authorize_all_resources(self, principal: str, host: str, permission: Permission) -> bool:
         """Return whether a client may perform an operation on every resource of a type, whatever its name.
 

@@ -143,7 +143,8 @@ class DescribeConfigsApi:
         self, request: DescribeConfigsRequest, context: RequestContext
     ) -> DescribeConfigsResponse:
         """Describe each requested resource."""
-        await self._refresh_metadata()
+        if any(await collect(_may_describe(resource, context) for resource in request.resources)):
+            await self._refresh_metadata()
 
         @lru_cache(maxsize=8)  # describing a resource again would take much longer than encoding it
         def describe(resource_type: int, name: str, *keys: str) -> DescribeConfigsResult:
@@ -253,6 +254,13 @@ class DescribeConfigsApi:
             raise InvalidRequest(f"Broker id must be an integer, but it is: {name}") from None
         if broker_id != self._node_id:
             raise InvalidRequest("Unexpected broker id, " + message_template.format(self._node_id, name))
+
+
+def _may_describe(resource: DescribeConfigsResource, context: RequestContext) -> bool:
+    permission = _DESCRIBE_PERMISSIONS.get(resource.resource_type)
+    if permission is None:
+        return context.is_authorized(CLUSTER_DESCRIBE_CONFIGS, audit=False)
+    return context.is_authorized(permission, resource.resource_name, audit=False)
 
 
 def _build_logger_entry(name: str, level: str) -> ConfigEntry:

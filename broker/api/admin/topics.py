@@ -26,7 +26,12 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.partitions import NewPartitions
 from odradek.broker.metadata.controller.result import ChargeMutationQuota, unlimited_quota
 from odradek.broker.metadata.controller.topics import CreateTopicResult, DeletionAccess, NewTopic, TopicToDelete
-from odradek.broker.metadata.errors import MetadataError, TopicAuthorizationFailed, TopicDeletionDisabled
+from odradek.broker.metadata.errors import (
+    InvalidRequest,
+    MetadataError,
+    TopicAuthorizationFailed,
+    TopicDeletionDisabled,
+)
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
@@ -83,10 +88,13 @@ class TopicsApi:
 
     async def create_topics(self, request: CreateTopicsRequest, context: RequestContext) -> CreateTopicsResponse:
         """Create topics, or only validate the request if validate_only is set."""
-        denied: Mapping[str, MetadataError] = {}
+        denied: dict[str, MetadataError] = {}
         if not context.is_authorized(CLUSTER_CREATE, audit=False):
-            names = (topic.name for topic in request.topics if topic.name != CLUSTER_METADATA)
-            denied = await _find_denied_topics(names, TOPIC_CREATE, context)
+            denied = await _find_denied_topics((topic.name for topic in request.topics), TOPIC_CREATE, context)
+            if isinstance(denied.get(CLUSTER_METADATA), TopicAuthorizationFailed):  # Kafka checks this name first
+                denied[CLUSTER_METADATA] = InvalidRequest(
+                    f"Creation of internal topic {CLUSTER_METADATA} is prohibited."
+                )
         try:
             results = await self._controller.create_topics(
                 await collect(_to_new_topic(topic) for topic in request.topics if topic.name not in denied),
@@ -223,15 +231,15 @@ async def _find_denied_topics(
 ) -> dict[str, MetadataError]:
     """Return the error of each topic on which the client lacks a permission.
 
-    As in Kafka, a repeated name is not authorized, because the controller rejects it before any other check.
+    As in Kafka, a repeated name is reported as invalid instead of denied.
     """
     if context.authorizer is None:
         return {}
-    error = TopicAuthorizationFailed()
+    denial, duplicate = TopicAuthorizationFailed(), InvalidRequest("Duplicate topic name.")
     return {
-        name: error
+        name: denial if count == 1 else duplicate
         async for name, count in sliced(Counter(await collect(names)).items())
-        if count == 1 and not context.is_authorized(permission, name)
+        if not context.is_authorized(permission, name, audit=count == 1)
     }
 
 

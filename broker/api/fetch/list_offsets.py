@@ -121,8 +121,11 @@ class ListOffsetsApi:
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
+        allowed = [
+            t async for t in sliced(request.topics) if context.is_authorized(TOPIC_DESCRIBE, t.name, audit=False)
+        ]
         occurrences = Counter(
-            await collect((topic.name, entry.partition_index) for topic in request.topics for entry in topic.partitions)
+            await collect((topic.name, entry.partition_index) for topic in allowed for entry in topic.partitions)
         )
         timeout_ms, reader = request.timeout_ms, self._remote_reader
         if timeout_ms <= 0:
@@ -265,9 +268,14 @@ class ListOffsetsApi:
         self, request: OffsetForLeaderEpochRequest, context: RequestContext
     ) -> OffsetForLeaderEpochResponse:
         """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
-        requested = ((topic.topic, entry.partition) for topic in request.topics for entry in topic.partitions)
-        await self._partitions.hosting.wait_until_open(requested, 0)
         is_broker = context.is_authorized(CLUSTER_ACTION, audit=False)
+        allowed = [
+            topic
+            async for topic in sliced(request.topics)
+            if is_broker or context.is_authorized(TOPIC_DESCRIBE, topic.topic, audit=False)
+        ]
+        requested = ((topic.topic, entry.partition) for topic in allowed for entry in topic.partitions)
+        await self._partitions.hosting.wait_until_open(requested, 0)
 
         def describe(topic: OffsetForLeaderTopic) -> OffsetForLeaderTopicResult:
             if is_broker or context.is_authorized(TOPIC_DESCRIBE, topic.topic):

@@ -149,7 +149,7 @@ class ProduceApi:
         verifier: Asks the transaction coordinator whether a partition is part of a producer's transaction.
         internal_topics: Topics that ordinary clients may not write to.
         clock: Time source for timestamp validation and time slices.
-        on_rejected: Called with a batch that was not appended, its records and the reason. Returns the error to report.
+        on_rejected: Called with the context, a rejected batch, its records and the reason. Returns the error to report.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class ProduceApi:
         verifier: TransactionVerifier,
         internal_topics: frozenset[str],
         clock: Clock,
-        on_rejected: Callable[[ProduceBatch, memoryview | None, Exception], Exception] | None = None,
+        on_rejected: Callable[[RequestContext, ProduceBatch, memoryview | None, Exception], Exception] | None = None,
     ) -> None:
         self._partitions = partitions
         self._image = image
@@ -341,7 +341,7 @@ class ProduceApi:
                     if is_internal:
                         appends[-1].is_for_coordinator = batch.topic_name in INTERNAL_TOPICS
             except (PartitionError, StorageError) as failure:
-                self._reject_batch(call, context, batch, self._on_rejected(batch, records, failure))
+                self._reject_batch(call, context, batch, self._on_rejected(context, batch, records, failure))
         return appends
 
     def _plan_verification(self, progress: _Progress) -> None:
@@ -431,7 +431,7 @@ class ProduceApi:
                 raise UnknownPartition(f"Topic {batch.topic_name} was deleted.")
             if isinstance(validation, StorageError):
                 partition.ensure_leader()
-                self._reject_batch(call, context, batch, self._on_rejected(batch, append.records, validation))
+                self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
                 return
             if append.guard is None:
                 result = partition.append(append.records, acks=call.acks, validated=validation)
@@ -439,7 +439,7 @@ class ProduceApi:
                 with partition.log.transactions.use_guard(append.guard):
                     result = partition.append(append.records, acks=call.acks, validated=validation)
         except (PartitionError, StorageError) as failure:
-            self._reject_batch(call, context, batch, self._on_rejected(batch, append.records, failure))
+            self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, failure))
             return
         batch.base_offset = result.base_offset
         batch.log_append_time_ms = result.log_append_time_ms
@@ -490,7 +490,9 @@ def _try_validate(append: _Append, version: int, now_ms: int, *, inline: bool, p
     return True
 
 
-def _keep_error(batch: ProduceBatch, records: memoryview | None, failure: Exception) -> Exception:
+def _keep_error(
+    context: RequestContext, batch: ProduceBatch, records: memoryview | None, failure: Exception
+) -> Exception:
     return failure
 
 

@@ -189,6 +189,8 @@ class Controller(ABC):
         Returns:
             One result per distinct name, in request order.
         """
+        if not topics:
+            return []
         default_count = self._topic_policy.broker_config.num_partitions
         with charge_mutations(charge_quota) as plan_within_quota:
             return await self._execute(
@@ -225,9 +227,13 @@ class Controller(ABC):
         if not self._topic_policy.broker_config.delete_topic_enable:
             raise TopicDeletionDisabled("Topic deletion is disabled.")
         size = len(topics)
+        if access is not None and not access.deletable:  # only errors can result, so the log is not needed
+            plan = await self._plan(lambda image, _: plan_delete_topics(image, topics, access=access), self.image, size)
+            return plan.result
         for name, topic_id in topics[:MAX_INLINE_OPERATION_SIZE]:
             topic = self.image.topics_by_name.get(name or "") or self.image.topics_by_id.get(topic_id)
-            size += 0 if topic is None else len(topic.partitions)
+            if topic is not None and (access is None or topic.name in access.deletable):
+                size += len(topic.partitions)
         with charge_mutations(charge_quota) as plan_within_quota:
             return await self.execute(
                 lambda image: plan_within_quota(
@@ -253,6 +259,8 @@ class Controller(ABC):
         Returns:
             One result per distinct name, in request order.
         """
+        if not topics:
+            return []
         with charge_mutations(charge_quota) as plan_within_quota:
             return await self._execute(
                 lambda image, policy: plan_within_quota(
@@ -298,6 +306,8 @@ class Controller(ABC):
         Returns:
             One result per entry, in request order.
         """
+        if not entries:
+            return []
         return await self._execute(
             lambda image, policy: plan_alter_configs(
                 image, entries, policy.resolver(image), self._node_id, self._protected_topics
