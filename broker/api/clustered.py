@@ -28,7 +28,8 @@ from typing import Final
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import BATCHES_PER_STEP, ProduceApi, ProduceResult
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, WriteMarker
-from odradek.broker.cluster.host import ClusterHosting, PartitionRef
+from odradek.broker.cluster.host import ClusterHosting
+from odradek.broker.cluster.rejected_batches import PartitionRef
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import (
@@ -140,7 +141,7 @@ def record_rejection(
     elif isinstance(failure, OutOfOrderSequence) and hosting.follows_rejected_batch(_to_ref(batch), header):
         failure = NotEnoughReplicas("The producer's previous batch was rejected, and must be retried first.")
     if isinstance(failure, _RETRIABLE_ERRORS):
-        hosting.on_produce_rejected(_to_ref(batch), header)
+        hosting.on_produce_rejected(_to_ref(batch), header, context.tenant)
     return failure
 
 

@@ -523,7 +523,7 @@ class RequestDispatcher:
         """Start recording a request's quota usage, if its client has a quota."""
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
             context.request_quotas = self._quotas.create_request_quotas(
-                context.principal, context.client_id, size, started_ns
+                context.principal, context.client_id, size, started_ns, context.tenant
             )
             if entry.route.is_quota_exempt:
                 context.request_quotas.exempt_from_request_quota()

@@ -16,18 +16,20 @@ from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 
 from odradek.broker.api.routes import ROUTES
-from odradek.broker.client.peers import Peers, PeerUnavailable
+from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.tasks import ensure_task
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
+from odradek.storage.limits import ResourceLimit
 
-MAX_CONCURRENT_REQUESTS = 16
-"""Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others."""
 MAX_RESPONSE_BYTES = 15 * 1024 * 1024
 """Leaves room for the Envelope within the limit of `PeerClient`."""
 TIMEOUT_S = 15.0
@@ -49,6 +51,7 @@ class RequestForwarder:
         socket_server: Serves the requests for this broker.
         peers: Reaches the other brokers.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
+        limits: Has the slots for the requests that this broker executes.
     """
 
     def __init__(
@@ -56,12 +59,16 @@ class RequestForwarder:
         socket_server: SocketServer,
         peers: Peers,
         read_console: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
+        limits: ResourceLimits | None = None,
     ) -> None:
         self._read_console = read_console
         self._socket_server = socket_server
         self._peers = peers
-        self._slots: dict[int | None, asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+        local = (limits or ResourceLimits()).forwarded_requests
+        # Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others.
+        self._slots: dict[int | None, FairSemaphore] = defaultdict(
+            lambda: FairSemaphore(ResourceLimit(local.name, MAX_ENVELOPE_CONNECTIONS, local.shares)),
+            {None: FairSemaphore(local)},
         )
 
     def routes(self) -> dict[ApiKey, Route]:
@@ -96,8 +103,9 @@ class RequestForwarder:
         Raises:
             ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
         """
+        tenant = host if principal == ANONYMOUS_PRINCIPAL else principal
         try:
-            async with timeout(TIMEOUT_S), self._slots[node_id]:
+            async with timeout(TIMEOUT_S), self._slots[node_id].hold(tenant):
                 if node_id is None:
                     return await self._send_locally(frame, principal, host)
                 return await self._send_to_peer(frame, principal, host, node_id)
@@ -155,6 +163,7 @@ class RequestForwarder:
         if context.authorizer is None:
             principal, host = context.principal, context.client_host
         frame = bytes(request.request_data)
+        await ensure_task()  # a handler that is cancelled before its task starts runs no cleanup
         try:
             response = await self.send(frame, principal=principal, host=host)
         except ForwardingError:

@@ -6,6 +6,9 @@ from typing import Any, Protocol
 
 from odradek.protocol.api_keys import ApiKey
 
+MAX_ENVELOPE_CONNECTIONS = 5
+"""Per peer. Console users have their own connections, because they must not delay transaction markers."""
+
 
 class PeerUnavailable(Exception):
     """A request to another broker got no response. It may still take effect."""

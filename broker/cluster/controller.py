@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
@@ -56,6 +56,7 @@ from odradek.broker.metadata.serde import build_data_batch, iter_metadata_batche
 from odradek.broker.metadata.snapshot import SnapshotId, broker_record, decode_snapshot, encode_snapshot, image_records
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.records.batch import parse_header
@@ -112,6 +113,7 @@ class SharedController(Controller):
         rng: Generates topic ids, command ids and backoffs.
         run_in_executor: Runs large operations and replays.
         tasks: Owns the background tasks and receives their failures.
+        limits: Has the slots for the operations of clients.
         health: The reports of the brokers. None assumes that all are healthy.
 
     Attributes:
@@ -127,10 +129,13 @@ class SharedController(Controller):
         rng: Rng,
         run_in_executor: RunInExecutor,
         tasks: TaskOwner,
+        limits: ResourceLimits | None = None,
         health: BrokerHealth | None = None,
     ) -> None:
         topic_policy = topic_policy._replace(replicas=SharedReplicaPolicy())
-        super().__init__(topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks)
+        super().__init__(
+            topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks, limits=limits
+        )
         self._database = database
         self._health = health
         self._running: dict[str, asyncio.Task[None]] = {}
@@ -285,7 +290,7 @@ class SharedController(Controller):
 
     # --- writing ---
 
-    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int) -> R:
+    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int, held: ExitStack) -> R:
         if len(self._operations) >= MAX_QUEUED_OPERATIONS:
             raise ControllerUnavailable("Too many metadata changes are pending.")
         operation = self._enqueue(planner, validate_only=validate_only, size=size)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -25,6 +25,7 @@ from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
+from odradek.broker.cluster.rejected_batches import PartitionRef, RejectedBatches
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.wal.reader import CorruptWal
 from odradek.broker.cluster.wal.replay import Replay, replay_wals
@@ -38,10 +39,11 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.timeouts import timeout
-from odradek.protocol.records.batch import MAX_SEQUENCE, BatchHeader
+from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
@@ -63,12 +65,7 @@ MAX_OPENING_S: Final = 10.0
 """A partition that takes longer to open is reported as offline."""
 OFFLINE_KINDS: Final = ("open_failed", "not_released", "loading")
 PARTITIONS_PER_STEP: Final = 100
-MAX_REJECTED_PRODUCERS: Final = 10_000
-REJECTION_EXPIRY_S: Final = 300.0
 EXECUTOR: Final = "partition opening"
-
-PartitionRef = tuple[str | bytes, int]
-"""A topic name or id, as in a request, and a partition index."""
 
 
 class OfflineReason(NamedTuple):
@@ -107,13 +104,6 @@ class _Opening(NamedTuple):
     started_s: float
 
 
-class _Rejection(NamedTuple):
-    """A producer's first rejected batch."""
-
-    header: BatchHeader
-    expiry_s: float
-
-
 class ClusterHosting:
     """Opens and releases partitions. Implements `PartitionHosting`.
 
@@ -128,6 +118,7 @@ class ClusterHosting:
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.
         refresh_metadata: Catches up with the metadata, within a short time limit.
         remote_stats: Its `damaged_segments` include those that keep a partition offline.
+        rejected_producers: Limits what `on_produce_rejected` remembers.
 
     Attributes:
         failover_seconds: The time from election to service of the partitions that were replayed from other WALs.
@@ -147,6 +138,7 @@ class ClusterHosting:
         stop_maintenance: Callable[[TopicPartition], bool],
         refresh_metadata: Callable[[], Awaitable[None]],
         remote_stats: RemoteStats,
+        rejected_producers: ResourceLimit,
     ) -> None:
         self._context = context
         self._partitions = partitions
@@ -163,11 +155,7 @@ class ClusterHosting:
         self._slots: dict[TopicPartition, _Slot] = {}
         self._acquiring: dict[_Slot, None] = {}
         self._openings: dict[tuple[str, int], _Opening] = {}
-        # By producer id, for partitions that may be opened soon.
-        self._rejections: dict[PartitionRef, dict[int, _Rejection]] = {}
-        self._rejection_count = 0
-        # The epoch and the sequence that follow each producer's last rejected batch, oldest first.
-        self._successors: OrderedDict[tuple[PartitionRef, int], tuple[int, int]] = OrderedDict()
+        self._rejections = RejectedBatches(rejected_producers)
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
         self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # those that keep a partition offline
         self._open_errors: dict[TopicPartition, OfflineReason] = {}  # kept during retries
@@ -275,29 +263,18 @@ class ClusterHosting:
                 if remaining_s > 0:
                     await asyncio.wait([opening.ended], timeout=remaining_s)
 
-    def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader) -> None:
+    def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader, tenant: str) -> None:
         """Keep a new producer's later batches from overtaking this one, in case the partition is opened in between."""
         if len(ref[0]) > MAX_TOPIC_LENGTH:  # no topic can have this name, and it may take 32 KiB
             return
-        key = ref, header.producer_id
-        self._successors[key] = header.producer_epoch, (header.last_sequence + 1) & MAX_SEQUENCE
-        self._successors.move_to_end(key)
-        if len(self._successors) > MAX_REJECTED_PRODUCERS:
-            self._successors.popitem(last=False)
-        if (partition := self._partitions.find(self._resolve(ref))) is not None:
+        partition = self._partitions.find(self._resolve(ref))
+        self._rejections.add(ref, header, tenant, self._loop.time(), is_served=partition is not None)
+        if partition is not None:
             partition.log.on_append_failed(ValidatedBatch(header, None))
-            return
-        while self._rejection_count >= MAX_REJECTED_PRODUCERS:
-            self._rejection_count -= len(self._rejections.pop(next(iter(self._rejections))))
-        rejections, now_s = self._rejections.setdefault(ref, {}), self._loop.time()
-        first = rejections.get(header.producer_id)
-        self._rejection_count += first is None
-        if first is None or first.expiry_s < now_s or _rejection_sort_key(header) <= _rejection_sort_key(first.header):
-            rejections[header.producer_id] = _Rejection(header, now_s + REJECTION_EXPIRY_S)
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
         """Return whether this batch directly follows its producer's last one that `on_produce_rejected` received."""
-        return self._successors.get((ref, header.producer_id)) == (header.producer_epoch, header.base_sequence)
+        return self._rejections.is_successor(ref, header)
 
     async def advance_log_starts(self, offsets: Mapping[Partition, int], timeout_s: float) -> Collection[Partition]:
         """Commit the offsets to the database before applying them. See `PartitionHosting`."""
@@ -344,6 +321,7 @@ class ClusterHosting:
         had_lease = True
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
+            self._rejections.expire(self._loop.time())
             if self.has_lease() != had_lease:
                 had_lease = not had_lease
                 async for partition in sliced(tuple(self._partitions)):
@@ -399,11 +377,8 @@ class ClusterHosting:
             partition.reconfigure(self._partitions.get_log_config(slot.tp.topic, image))
             self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
-                rejections = self._rejections.pop(ref, {})
-                self._rejection_count -= len(rejections)
-                for header, expiry_s in rejections.values():
-                    if self._loop.time() <= expiry_s:
-                        partition.log.on_append_failed(ValidatedBatch(header, None))
+                for rejection in self._rejections.take_first(ref, self._loop.time()):
+                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None))
             self._end_opening(slot.tp)
         if (partition.leader_id, partition.leader_epoch) != (self._node_id, epoch):
             partition.update_leader_and_isr(self._node_id, epoch, (self._node_id,), 1)
@@ -662,8 +637,3 @@ def _get_own_end_offset(slot: _Slot) -> int:
 def _needs_object_store(slot: _Slot) -> bool:
     """Return whether a partition has been served and has records above its offloaded offset."""
     return slot.owned is not None and _get_own_end_offset(slot) > slot.owned.offloaded_offset
-
-
-def _rejection_sort_key(header: BatchHeader) -> tuple[int, int]:
-    """Sort a producer's batches by the newest epoch, and then by the lowest sequence."""
-    return -header.producer_epoch, header.base_sequence

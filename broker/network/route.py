@@ -110,7 +110,7 @@ class RequestContext:
         )
 
     def could_be_authorized(self, permission: Permission) -> bool:
-        """Return False if the client is denied an operation whatever the resource's name, as for an unknown topic id."""
+        """Return whether an operation may be allowed on a resource whose name is not known yet."""
         authorizer = self.authorizer
         return authorizer is None or authorizer.could_authorize(self.principal, self.client_host, permission)
 

@@ -37,6 +37,7 @@ from odradek.broker.partition.acknowledgement import (
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
 from odradek.storage.env.fs import Buffer
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 
 _PAUSE_BACKPRESSURE: Final = "backpressure"
@@ -70,17 +71,17 @@ class PartitionIo(Protocol[P_contra]):
 
 
 class AppendQueue:
-    """A FIFO queue of appends that are paused by backpressure or by a log replacement.
+    """A queue of appends that are paused by backpressure or by a log replacement. Tenants take turns.
 
     Appends are admitted one at a time, because each one can fill a writeback window and pause the queue again.
     """
 
-    __slots__ = ("_is_admission_scheduled", "_loop", "_on_empty", "_queue", "is_paused")
+    __slots__ = ("_is_admission_scheduled", "_loop", "_on_empty", "_queues", "is_paused")
 
     def __init__(self, on_empty: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_empty = on_empty
-        self._queue: deque[asyncio.Future[None]] = deque()
+        self._queues: dict[str, deque[asyncio.Future[None]]] = {}
         self._is_admission_scheduled = False  # an admission is scheduled for the next event loop iteration
         self.is_paused = True
 
@@ -93,27 +94,34 @@ class AppendQueue:
     def release_all(self) -> None:
         """Wake all waiters immediately."""
         self.is_paused = False
-        while self._queue:
-            _complete(self._queue.popleft())
+        while self._queues:
+            _complete(self._pop())
 
-    def wait(self) -> asyncio.Future[None]:
+    def wait(self, tenant: str = UNKNOWN_TENANT) -> asyncio.Future[None]:
         """Return a future for admission. The caller must then append without suspending."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._queue.append(future)
+        self._queues.setdefault(tenant, deque()).append(future)
         return future
 
     def _admit_next(self) -> None:
         self._is_admission_scheduled = False
         if self.is_paused:
             return
-        while self._queue and self._queue[0].done():
-            self._queue.popleft()  # cancelled
-        if not self._queue:
-            self._on_empty()
-            return
-        _complete(self._queue.popleft())
-        self._is_admission_scheduled = True
-        self._loop.call_soon(self._admit_next)  # runs after the waiter that was just admitted
+        while self._queues:
+            future = self._pop()
+            if not future.done():
+                future.set_result(None)
+                self._is_admission_scheduled = True
+                self._loop.call_soon(self._admit_next)  # runs after the waiter that was just admitted
+                return
+        self._on_empty()
+
+    def _pop(self) -> asyncio.Future[None]:
+        tenant = next(iter(self._queues))
+        queue = self._queues.pop(tenant)
+        if len(queue) > 1:
+            self._queues[tenant] = queue
+        return queue.popleft()
 
 
 def _complete(future: asyncio.Future[None]) -> None:
@@ -362,7 +370,7 @@ class PartitionDurability(Generic[P_contra]):
         Raises:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
-        await self.acknowledgement.wait_for_capacity()
+        await self.acknowledgement.wait_for_capacity(tenant)
         disk, queue = self._log.disk, self._io_queue
         disk.waiting_bytes.add(request_bytes, tenant)
         try:

@@ -25,8 +25,11 @@ from odradek.broker.quota.manager import (
     ClientQuotaManager,
     EntityQuotas,
     QuotaSensor,
+    SensorKey,
 )
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows, SampledRate, TokenBucket
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 NS_PER_PERCENT = 10_000_000
 """One percent of a second, in nanoseconds."""
@@ -99,10 +102,15 @@ class ClientQuotas:
         windows: Sampling windows for the byte rate and request time quotas.
         controller_windows: Sampling windows for the controller mutation quota.
         monotonic_ns: Monotonic clock in nanoseconds.
+        sensor_limit: Limits the sensors of all quota types. None means no limit.
     """
 
     def __init__(
-        self, windows: QuotaWindows, controller_windows: QuotaWindows, monotonic_ns: Callable[[], int]
+        self,
+        windows: QuotaWindows,
+        controller_windows: QuotaWindows,
+        monotonic_ns: Callable[[], int],
+        sensor_limit: ResourceLimit | None = None,
     ) -> None:
         self.windows = windows
         self.monotonic_ns = monotonic_ns
@@ -110,13 +118,15 @@ class ClientQuotas:
         def new_rate(limit: float, now_ms: int) -> SampledRate:
             return SampledRate(windows, now_ms)
 
-        self.produce = ClientQuotaManager("producer_byte_rate", "produce", new_rate)
-        self.fetch = ClientQuotaManager("consumer_byte_rate", "fetch", new_rate)
-        self.request = ClientQuotaManager("request_percentage", "request", new_rate)
+        eviction = FairEvictionPolicy[tuple[ClientQuotaManager[Any], SensorKey]](sensor_limit or ResourceLimit())
+        self.produce = ClientQuotaManager("producer_byte_rate", "produce", new_rate, eviction)
+        self.fetch = ClientQuotaManager("consumer_byte_rate", "fetch", new_rate, eviction)
+        self.request = ClientQuotaManager("request_percentage", "request", new_rate, eviction)
         self.mutation = ClientQuotaManager(
             "controller_mutation_rate",
             "controller_mutation",
             lambda limit, now_ms: TokenBucket(controller_windows, limit, now_ms),
+            eviction,
         )
         self.managers: tuple[ClientQuotaManager[Any], ...] = (self.produce, self.fetch, self.request, self.mutation)
         self.is_active = False
@@ -168,7 +178,7 @@ class ClientQuotas:
         return self.request.has_quotas
 
     def create_request_quotas(
-        self, principal: str, client_id: str, request_bytes: int, started_ns: int
+        self, principal: str, client_id: str, request_bytes: int, started_ns: int, tenant: str = UNKNOWN_TENANT
     ) -> RequestQuotas:
         """Start recording a request's quota usage.
 
@@ -177,11 +187,12 @@ class ClientQuotas:
             client_id: The client id, or "" if the request has none.
             request_bytes: Size of the request frame.
             started_ns: Monotonic time at which processing began.
+            tenant: Holds the sensors that the request creates.
 
         Returns:
             The object that records this request's usage and computes its throttle time.
         """
-        return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns)
+        return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns, tenant)
 
 
 def _get_user_name(principal: str) -> str:
@@ -197,6 +208,7 @@ class RequestQuotas:
         client_id: The client id, or "" if the request has none.
         request_bytes: Size of the request frame.
         started_ns: Monotonic time at which processing began.
+        tenant: Holds the sensors that the request creates.
     """
 
     __slots__ = (
@@ -209,14 +221,18 @@ class RequestQuotas:
         "_request_time_sensor",
         "_running_since_ns",
         "_skip_request_time",
+        "_tenant",
         "_throttle_ms",
         "_throttling_sensor",
         "_user",
     )
 
-    def __init__(self, quotas: ClientQuotas, user: str, client_id: str, request_bytes: int, started_ns: int) -> None:
+    def __init__(
+        self, quotas: ClientQuotas, user: str, client_id: str, request_bytes: int, started_ns: int, tenant: str
+    ) -> None:
         self._quotas = quotas
         self._user = user
+        self._tenant = tenant
         self._client_id = client_id
         self._request_bytes = request_bytes
         self._busy_ns = 0
@@ -237,7 +253,7 @@ class RequestQuotas:
             expects_response: False for acks=0, which is exempt from the request time quota.
         """
         now_ms = self._quotas.now_ms()
-        sensor = self._quotas.produce.get_or_create_sensor(self._user, self._client_id, now_ms)
+        sensor = self._quotas.produce.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
         if sensor is not None:
             sensor.stat.record(self._request_bytes, now_ms)
             self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
@@ -246,7 +262,9 @@ class RequestQuotas:
 
     def fetch_limit_bytes(self) -> int:
         """Return the largest fetch size that an otherwise idle client can use without exceeding its quota."""
-        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, self._quotas.now_ms())
+        sensor = self._quotas.fetch.get_or_create_sensor(
+            self._user, self._client_id, self._tenant, self._quotas.now_ms()
+        )
         if sensor is None:
             return INT_MAX
         return int(min(sensor.limit * self._quotas.windows.burst_seconds, INT_MAX))
@@ -266,7 +284,7 @@ class RequestQuotas:
         """
         now_ms = self._quotas.now_ms()
         self._record_request_time(now_ms)
-        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, now_ms)
+        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
         if sensor is not None:
             size = compute_response_size()
             was_idle = not sensor.stat.per_second(now_ms)
@@ -299,7 +317,7 @@ class RequestQuotas:
             The quota, or None if the client has none.
         """
         quotas = self._quotas
-        sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, quotas.now_ms())
+        sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, self._tenant, quotas.now_ms())
         if sensor is None:
             return None
         return StrictMutationQuota(sensor, quotas.now_ms) if strict else PermissiveMutationQuota(sensor, quotas.now_ms)
@@ -374,7 +392,7 @@ class RequestQuotas:
             return
         self._skip_request_time = True
         quotas = self._quotas
-        sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, now_ms)
+        sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
         if sensor is None:
             return
         now_ns = quotas.monotonic_ns()

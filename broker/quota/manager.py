@@ -5,7 +5,8 @@ by all users with that id. A (user, client id) quota is tracked per pair. A defa
 entity gets the full amount. A client without a client id matches only user quotas.
 
 A sensor tracks the recent usage of the clients that share a quota. Sensors expire after an hour of inactivity. A client
-can make up any number of client ids, so the number of sensors is limited and the least recently used one is evicted.
+can make up any number of client ids, so the number of sensors is limited. The tenant that has created the most loses
+its least recently used one.
 
 See KIP-55 and Kafka's ClientQuotaManager.DefaultQuotaCallback.
 """
@@ -13,7 +14,9 @@ See KIP-55 and Kafka's ClientQuotaManager.DefaultQuotaCallback.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from odradek.storage.fair_eviction import FairEvictionPolicy
 
 USER, CLIENT_ID, IP = "user", "client-id", "ip"
 
@@ -26,17 +29,17 @@ EntityQuotas = Mapping[Entity, Mapping[str, float]]
 
 SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
+"""The limit for connection rate quotas. That of client quotas is `ResourceLimits.quota_sensors`."""
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256
 """A client's quota lookup is not cached if its user name and client id together are longer than this.
 
 A client id can be up to 32 KiB long.
 """
-MAX_TOTAL_KEY_LENGTH = 8_000_000
-"""Limit on the total length of the user names and client ids in one manager's sensor keys.
-
-If the limit is exceeded, the least recently used sensors are evicted.
-"""
+KEY_LENGTH_PER_SENSOR = 400
+"""A sensor counts once more towards the limit for each this many characters of its user name and client id."""
+ACTIVE_SENSOR_MS = 60_000
+"""Evicting a sensor that has been inactive for longer is normal, and does not count as a hit of the limit."""
 
 
 class SensorKey(NamedTuple):
@@ -129,10 +132,16 @@ class ClientQuotaManager(Generic[StatT]):
         config_key: Quota config key, such as "producer_byte_rate".
         name: Quota type name, such as "produce".
         stat_factory: Creates a usage statistic from the limit and the current time in milliseconds.
+        eviction: Shared by the managers of all quota types.
     """
 
-    def __init__(self, config_key: str, name: str, stat_factory: Callable[[float, int], StatT]) -> None:
-
+    def __init__(
+        self,
+        config_key: str,
+        name: str,
+        stat_factory: Callable[[float, int], StatT],
+        eviction: FairEvictionPolicy[tuple[ClientQuotaManager[Any], SensorKey]],
+    ) -> None:
         self.config_key = config_key
         self.name = name
         self._stat_factory = stat_factory
@@ -140,7 +149,7 @@ class ClientQuotaManager(Generic[StatT]):
         # Results of `resolve_quota`, cleared when the limits change.
         self._quota_cache: dict[tuple[str, str], Quota | None] = {}
         self._sensors: dict[SensorKey, QuotaSensor[StatT]] = {}  # least recently used first
-        self._total_key_length = 0
+        self._eviction = eviction
 
     @property
     def has_quotas(self) -> bool:
@@ -167,8 +176,8 @@ class ClientQuotaManager(Generic[StatT]):
             self._limits = limits
             self._quota_cache.clear()
         if not limits:
-            self._sensors.clear()
-            self._total_key_length = 0
+            for key in list(self._sensors):
+                self._remove_sensor(key)
 
     def get_quota(self, user: str, client_id: str) -> Quota | None:
         """Return the quota that applies to a client, or None."""
@@ -180,7 +189,7 @@ class ClientQuotaManager(Generic[StatT]):
         except KeyError:
             return self._resolve_and_cache(client)
 
-    def get_or_create_sensor(self, user: str, client_id: str, now_ms: int) -> QuotaSensor[StatT] | None:
+    def get_or_create_sensor(self, user: str, client_id: str, tenant: str, now_ms: int) -> QuotaSensor[StatT] | None:
         """Return a client's sensor, or None if no quota applies to it."""
         quota = self.get_quota(user, client_id)
         if quota is None:
@@ -188,7 +197,9 @@ class ClientQuotaManager(Generic[StatT]):
         sensor = self._sensors.pop(quota.sensor_key, None)
         if sensor is None:
             sensor = QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms)
-            self._reserve_capacity(quota.sensor_key)
+            self._reserve_capacity(quota.sensor_key, tenant, now_ms)
+        else:
+            self._eviction.touch((self, quota.sensor_key))
         self._sensors[quota.sensor_key] = sensor
         sensor.limit = quota.limit
         sensor.last_used_ms = now_ms
@@ -204,15 +215,15 @@ class ClientQuotaManager(Generic[StatT]):
         for key in idle_keys:
             self._remove_sensor(key)
 
-    def _reserve_capacity(self, key: SensorKey) -> None:
-        """Account for a new sensor's key, and evict the least recently used sensors until the new one fits."""
-        self._total_key_length += _key_length(key)
-        while self._sensors and (len(self._sensors) >= MAX_SENSORS or self._total_key_length > MAX_TOTAL_KEY_LENGTH):
-            self._remove_sensor(next(iter(self._sensors)))
+    def _reserve_capacity(self, key: SensorKey, tenant: str, now_ms: int) -> None:
+        size = 1 + (len(key.user) + len(key.client_id)) // KEY_LENGTH_PER_SENSOR
+        for (manager, evicted), heaviest in self._eviction.add((self, key), tenant, size):
+            if now_ms - manager._sensors.pop(evicted).last_used_ms < ACTIVE_SENSOR_MS:
+                self._eviction.limit.record_hit(heaviest)
 
     def _remove_sensor(self, key: SensorKey) -> None:
         del self._sensors[key]
-        self._total_key_length -= _key_length(key)
+        self._eviction.remove((self, key))
 
     def _resolve_and_cache(self, client: tuple[str, str]) -> Quota | None:
         quota = resolve_quota(self._limits, *client)
@@ -221,7 +232,3 @@ class ClientQuotaManager(Generic[StatT]):
                 self._quota_cache.clear()
             self._quota_cache[client] = quota
         return quota
-
-
-def _key_length(key: SensorKey) -> int:
-    return len(key.user) + len(key.client_id)

@@ -8,6 +8,7 @@ them too. A chunk is kept in a small amount of memory instead if no disk has spa
 A chunk that a consumer is about to read is *leased*: it cannot be evicted until it has been read to its end or the
 lease expires. A download starts only once its space is reserved. If the working set exceeds the cache, partitions
 therefore take turns instead of evicting each other's unread chunks. One chunk is always admitted, whatever its size.
+A tenant that finds the cache fully leased revokes leases of the tenant that holds the most.
 
 A client that receives damaged data fetches it again, so files that are read repeatedly are verified in the background.
 """
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -81,14 +82,32 @@ class Usage(NamedTuple):
 class CachedChunk:
     """A verified chunk, in a file or in memory."""
 
-    __slots__ = ("content", "index", "key", "lease_end_s", "lease_limit_s", "log_dir", "read_offset", "table", "usage")
+    __slots__ = (
+        "content",
+        "index",
+        "key",
+        "lease_end_s",
+        "lease_limit_s",
+        "log_dir",
+        "read_offset",
+        "table",
+        "tenant",
+        "usage",
+    )
 
     def __init__(
-        self, index: SegmentIndex, number: int, table: BatchTable, content: File | memoryview, log_dir: LogDir | None
+        self,
+        index: SegmentIndex,
+        number: int,
+        table: BatchTable,
+        content: File | memoryview,
+        log_dir: LogDir | None,
+        tenant: str,
     ) -> None:
         self.key: ChunkKey = (index.segment.segment_id, number)
         self.index = index  # keeps the index, without which the chunk cannot be found, in the IndexCache
         self.table = table
+        self.tenant = tenant
         self.content = content
         self.log_dir = log_dir
         self.lease_end_s = self.lease_limit_s = 0.0
@@ -310,13 +329,17 @@ class ChunkCache:
         if key in self._evictable:
             self._discard(self._evictable[key])
 
-    def try_reserve(self, size: int, *, is_read_ahead: bool, is_transient: bool) -> Usage | None:
+    def try_reserve(
+        self, size: int, tenant: str, *, is_read_ahead: bool, is_transient: bool, may_revoke: bool
+    ) -> Usage | None:
         """Make space for a download.
 
         Args:
             size: The size of the chunk.
+            tenant: The tenant that needs it.
             is_read_ahead: Whether the download must leave half of the cache for chunks that consumers wait for.
             is_transient: Whether to prefer memory to a file.
+            may_revoke: False if the tenant has other reservations, which are not counted as its leases yet.
 
         Returns:
             A reservation that the caller must pass to `release`, or None if the space is leased or reserved.
@@ -331,6 +354,8 @@ class ChunkCache:
             limits = halves._replace(memory_bytes=limits.memory_bytes) if has_disk else halves
         if not self._can_claim(usage, limits):
             self._expire_leases()
+            if may_revoke and not is_read_ahead:
+                self._revoke_leases(tenant, usage, limits)
             if not self._can_claim(usage, limits) and (is_read_ahead or any(self._claimed)):
                 return None
         self._claimed, self._total = self._claimed.plus(usage), self._total.plus(usage)
@@ -343,7 +368,7 @@ class ChunkCache:
         self._evict()
 
     async def add(
-        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage
+        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage, tenant: str
     ) -> None:
         """Store and lease a verified chunk that is not cached. If no disk accepts it, it stays in memory.
 
@@ -353,6 +378,7 @@ class ChunkCache:
             table: The chunk's batches.
             data: Its content, which must not be modified afterwards.
             reservation: The result of `try_reserve`, which the caller must release afterwards.
+            tenant: Holds the lease.
         """
         content: File | memoryview = data
         log_dir = None
@@ -361,7 +387,7 @@ class ChunkCache:
                 content, log_dir = await self._disks.write(data)
             except StorageFailure as failure:
                 self._suspend_disks(failure)
-        chunk = CachedChunk(index, number, table, content, log_dir)
+        chunk = CachedChunk(index, number, table, content, log_dir, tenant)
         chunk.lease_end_s, chunk.lease_limit_s = self._now_s() + UNREAD_LEASE_S, self._now_s() + MAX_LEASE_S
         self._leased[chunk.key] = chunk
         self._claimed = self._claimed.plus(chunk.usage)
@@ -421,6 +447,22 @@ class ChunkCache:
         needs = usage._replace(table_bytes=1)
         amounts = zip(self._claimed, needs, limits, strict=True)
         return all(claimed + needed <= limit for claimed, needed, limit in amounts if needed)
+
+    def _revoke_leases(self, tenant: str, usage: Usage, limits: Usage) -> None:
+        """End the oldest leases of the heaviest tenant until `usage` fits, or `tenant` would be the heaviest."""
+        for resource, needed in enumerate(usage._replace(table_bytes=1)):
+            if not needed or self._claimed[resource] + needed <= limits[resource]:
+                continue
+            held: Counter[str] = Counter()
+            for chunk in self._leased.values():
+                held[chunk.tenant] += chunk.usage[resource]
+            heaviest = max(held, key=held.__getitem__, default=tenant)
+            for chunk in [each for each in self._leased.values() if each.tenant == heaviest and each.usage[resource]]:
+                if self._claimed[resource] + needed <= limits[resource] or held[heaviest] <= held[tenant] + needed:
+                    break
+                held[heaviest] -= chunk.usage[resource]
+                chunk.lease_limit_s = 0.0  # so that it cannot be renewed
+                self.end_lease(chunk)
 
     def _chunks(self) -> list[CachedChunk]:
         return [*self._leased.values(), *self._evictable.values()]

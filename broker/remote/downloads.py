@@ -4,6 +4,8 @@ A caller that misses the cache leaves a callback and retries when it is called. 
 caller, so it continues if a fetch times out, and all callers share it. A failure is remembered and raised to every
 caller until a retry succeeds.
 
+Each tenant has its own queue of remote.log.reader.max.pending.tasks downloads, and the tenants take turns.
+
 See Kafka's RemoteLogManager.asyncRead and RLMQuotaManager.
 """
 
@@ -27,6 +29,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import RemoteStorageError
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.layout import read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
@@ -37,6 +40,8 @@ logger: Final = logging.getLogger(__name__)
 INDEX: Final = -1
 """The chunk number that stands for a segment's read index."""
 
+MAX_FULL_QUEUES: Final = 2
+"""The queues of all tenants together hold as much as this many full ones, and one more download per tenant."""
 MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
@@ -49,7 +54,7 @@ Waiter = Callable[[], None]
 
 
 class Priority(IntEnum):
-    """Why data is downloaded. The first two share one first-in, first-out queue."""
+    """Why data is downloaded. The first two share the tenant's first-in, first-out queue."""
 
     LOOKUP = 0
     """The index for an estimate of consumer lag, to which the fetch quota does not apply."""
@@ -61,6 +66,7 @@ class Demand(NamedTuple):
     """A request for data. `waiter` is called when the download has ended or the queue has space again."""
 
     partition: Partition
+    tenant: str
     priority: Priority
     waiter: Waiter | None = None
     is_transient: bool = False
@@ -82,12 +88,14 @@ class _Download:
         "priority",
         "segment",
         "size",
+        "tenant",
         "waiters",
     )
 
     def __init__(self, demand: Demand, segment: RemoteSegment, index: SegmentIndex | None, number: int) -> None:
         self.key: ChunkKey = (segment.segment_id, number)
         self.partition = demand.partition
+        self.tenant = demand.tenant
         self.priority = demand.priority
         self.is_transient = demand.is_transient
         self.segment = segment
@@ -115,6 +123,7 @@ class Downloader:
         config: Returns the current config.
         stats: Receives the fetch counters.
         errors: Receives the outcome of each download.
+        queued: Counts the queued downloads, except read-ahead.
         now_s: Returns monotonic time in seconds.
     """
 
@@ -127,6 +136,7 @@ class Downloader:
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
         errors: ReadErrorReporter,
+        queued: ResourceLimit,
         now_s: Callable[[], float],
     ) -> None:
         self._store = store
@@ -141,7 +151,10 @@ class Downloader:
         self._running: dict[ChunkKey, _Download] = {}
         self._queue: dict[ChunkKey, _Download] = {}
         self._read_ahead_queue: dict[ChunkKey, _Download] = {}
-        self._rejected: dict[Waiter, None] = {}  # found the queue full; at most one per partition or running lookup
+        self._queued = queued
+        self._turns: dict[str, None] = {}  # the tenants in `_queue`, least recently served first
+        # By tenant, the callbacks that found its queue full: at most one per partition or running lookup.
+        self._rejected: dict[str, dict[Waiter, None]] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
         self._rate: SampledRate | None = None
         self._throttled_period_s = 0.0, 0.0  # not yet counted in the stats
@@ -187,9 +200,9 @@ class Downloader:
             self._request(demand, index.segment, index, number, None)
         return chunk
 
-    def forget(self, waiter: Waiter) -> None:
+    def forget(self, tenant: str, waiter: Waiter) -> None:
         """Drop a callback that waits for space in the queue."""
-        self._rejected.pop(waiter, None)
+        self._rejected.get(tenant, {}).pop(waiter, None)
 
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
@@ -212,6 +225,7 @@ class Downloader:
             download = self._running.get(key) or self._queue.get(key)
             if download is None and self._admit(demand):
                 download = self._read_ahead_queue.get(key) or _Download(demand, segment, index, number)
+                download.tenant = demand.tenant
                 self._enqueue(download, demand.priority)
             if download is not None:
                 if demand.priority < download.priority or download.fetch_offset is None:
@@ -229,11 +243,18 @@ class Downloader:
         if demand.priority is Priority.READ_AHEAD:
             return len(self._read_ahead_queue) < MAX_QUEUED_READ_AHEAD
         share = 2 if demand.priority is Priority.LOOKUP else 1 if demand.may_fill_queue else 0.5
-        if len(self._queue) < share * self._config().max_pending_tasks:
+        if self._has_space(demand.tenant, share * self._config().max_pending_tasks):
             return True
         if demand.waiter is not None:
-            self._rejected[demand.waiter] = None
+            self._rejected.setdefault(demand.tenant, {})[demand.waiter] = None
         return False
+
+    def _has_space(self, tenant: str, max_length: float) -> bool:
+        queued, maximum = self._queued, MAX_FULL_QUEUES * self._config().max_pending_tasks
+        if queued.maximum != maximum:
+            queued.resize(maximum)
+        length = queued.used_by_tenant.get(tenant, 0)
+        return length == 0 or (length < max_length and queued.available(tenant) > 0)
 
     def _enqueue(self, download: _Download, priority: Priority) -> None:
         if priority is Priority.READ_AHEAD:
@@ -242,8 +263,16 @@ class Downloader:
         self._read_ahead_queue.pop(download.key, None)
         self._queue[download.key] = download
         self._stats.pending_reads = len(self._queue)
-        if priority is Priority.LOOKUP:
+        if priority is Priority.LOOKUP or download.tenant not in self._turns:
             self._cancel_timer()
+        self._turns[download.tenant] = None
+        self._queued.add(1, download.tenant)
+
+    def _dequeue(self, download: _Download) -> None:
+        del self._queue[download.key], self._turns[download.tenant]
+        self._queued.add(-1, download.tenant)
+        if download.tenant in self._queued.used_by_tenant:
+            self._turns[download.tenant] = None
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -256,17 +285,26 @@ class Downloader:
             return
         config = self._config()
         self._cancel_timer()
-        while (download := self._select_next(config)) is not None:
+        blocked: set[str] = set()  # the tenants that wait for space in the cache
+        while (download := self._select_next(config, blocked)) is not None:
             is_read_ahead = download.priority is Priority.READ_AHEAD
             reservation: Usage | None = Usage()
             if download.index is not None:
                 reservation = self._chunks.try_reserve(
-                    download.size, is_read_ahead=is_read_ahead, is_transient=download.is_transient
+                    download.size,
+                    download.tenant,
+                    is_read_ahead=is_read_ahead,
+                    is_transient=download.is_transient,
+                    may_revoke=all(running.tenant != download.tenant for running in self._running.values()),
                 )
             if reservation is None:
                 self._read_ahead_queue.clear()
-                break
-            del (self._read_ahead_queue if is_read_ahead else self._queue)[download.key]
+                blocked.add(download.tenant)
+                continue
+            if is_read_ahead:
+                del self._read_ahead_queue[download.key]
+            else:
+                self._dequeue(download)
             self._running[download.key] = download
             if download.priority is not Priority.LOOKUP:
                 self._get_rate(config).record(download.size, int(self._now_s() * 1000))
@@ -274,12 +312,11 @@ class Downloader:
         self._stats.pending_reads = len(self._queue)
         if self._queue:
             self._timer = asyncio.get_running_loop().call_later(BLOCKED_RETRY_S, self.start_downloads)
-        if self._rejected and len(self._queue) <= config.max_pending_tasks // 4:
-            rejected, self._rejected = self._rejected, {}
-            for waiter in rejected:
+        for tenant in [each for each in self._rejected if self._has_space(each, config.max_pending_tasks // 4 + 1)]:
+            for waiter in self._rejected.pop(tenant, ()):
                 waiter()
 
-    def _select_next(self, config: RemoteReaderConfig) -> _Download | None:
+    def _select_next(self, config: RemoteReaderConfig, blocked: set[str]) -> _Download | None:
         """Return the download to start next. Read-ahead is dropped while the quota is exceeded."""
         now_s = self._now_s()
         throttle_ms = self._get_rate(config).throttle_ms(config.max_bytes_per_second, int(now_s * 1000))
@@ -289,9 +326,14 @@ class Downloader:
         if throttle_ms:
             self._read_ahead_queue.clear()
             download = next((queued for queued in self._queue.values() if queued.priority is Priority.LOOKUP), None)
+        elif self._queue:
+            tenant = next((tenant for tenant in self._turns if tenant not in blocked), None)
+            download = next((queued for queued in self._queue.values() if queued.tenant == tenant), None)
         else:
-            download = next(iter((self._queue or self._read_ahead_queue).values()), None)
-        if download is None or not self._running:
+            download = next(iter(self._read_ahead_queue.values()), None)
+        if download is None or download.tenant in blocked:
+            return None
+        if not self._running:
             return download
         threads = config.threads
         running_bytes = sum(running.size for running in self._running.values())
@@ -328,7 +370,7 @@ class Downloader:
         if index is not None:
             data = download.data or await self.download(segment, index.chunk_range(number))
             table = await self._executors.run_io("remote reads", partial(BatchTable, index, number, data))
-            await self._chunks.add(index, number, table, data, reservation)
+            await self._chunks.add(index, number, table, data, reservation, download.tenant)
             return
         data, batches = await self._download_index(segment, with_batches=download.fetch_offset is not None)
         index = await self._executors.run_io("remote reads", partial(SegmentIndex, segment, data))
@@ -337,10 +379,13 @@ class Downloader:
             return
         # The chunk is queued even if the queue is full, or the index could be evicted before it is ever used.
         chunk = _Download(
-            Demand(download.partition, download.priority, is_transient=download.is_transient), segment, index, number
+            Demand(download.partition, download.tenant, download.priority, is_transient=download.is_transient),
+            segment,
+            index,
+            number,
         )
         chunk.data = batches if index.chunk_count == 1 else None
-        if chunk.key not in self._failures:
+        if chunk.key not in self._failures and chunk.key not in self._queue:
             self._enqueue(chunk, chunk.priority)
             if chunk.priority is not Priority.READ_AHEAD:
                 self._queue = {chunk.key: chunk} | self._queue

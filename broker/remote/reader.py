@@ -30,10 +30,11 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.remote.timestamps import RemoteTimestampSearch
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import RemoteStorageError, StorageFailure
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment
@@ -89,7 +90,7 @@ class RemoteLogReader:
         executors: Verify and search the downloaded data.
         config: Returns the current config.
         stats: Receives the fetch counters, the cache size and the damaged segments.
-        pinned_files: The broker's limit on files that are open for responses.
+        limits: The broker's limits on pinned files, downloads and searches.
         now_ms: Returns the time in epoch milliseconds, for scheduled delivery.
         now_s: Returns monotonic time in seconds.
 
@@ -105,7 +106,7 @@ class RemoteLogReader:
         executors: Executors,
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
-        pinned_files: ResourceLimit,
+        limits: ResourceLimits,
         now_ms: Callable[[], int],
         now_s: Callable[[], float] = loop_time_s,
     ) -> None:
@@ -115,13 +116,20 @@ class RemoteLogReader:
         self._now_s = now_s
         self._errors = errors = ReadErrorReporter(stats, now_s)
         self._chunks = chunks = ChunkCache(
-            disks=disks, max_bytes=lambda: config().cache_bytes, pinned_files=pinned_files, now_s=now_s
+            disks=disks, max_bytes=lambda: config().cache_bytes, pinned_files=limits.pinned_files, now_s=now_s
         )
         self._downloader = Downloader(
-            store=store, chunks=chunks, executors=executors, config=config, stats=stats, errors=errors, now_s=now_s
+            store=store,
+            chunks=chunks,
+            executors=executors,
+            config=config,
+            stats=stats,
+            errors=errors,
+            queued=limits.remote_downloads,
+            now_s=now_s,
         )
         self.timestamps = RemoteTimestampSearch(
-            downloader=self._downloader, chunks=chunks, errors=errors, executors=executors
+            downloader=self._downloader, chunks=chunks, errors=errors, executors=executors, slots=limits.remote_searches
         )
         self._sequences: OrderedDict[tuple[_PartitionKey, int], _Sequence] = OrderedDict()  # by end offset
         self._last_end_offsets: OrderedDict[_PartitionKey, int] = OrderedDict()
@@ -157,6 +165,7 @@ class RemoteLogReader:
         partition: Partition,
         offset: int,
         *,
+        tenant: str = UNKNOWN_TENANT,
         max_bytes: int,
         max_offset: int,
         min_one_batch: bool,
@@ -170,6 +179,7 @@ class RemoteLogReader:
         Args:
             partition: The partition. Its waiters are woken when a download that this call needs has ended.
             offset: An offset in [log_start_offset, local_log_start_offset). The first batch may begin before it.
+            tenant: Holds the downloads and leases.
             max_bytes: Size limit.
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
@@ -192,7 +202,7 @@ class RemoteLogReader:
         is_scan = exclusive_size >= MIN_SCAN_BYTES
         if is_scan:
             _put_bounded(self._scans, key, now_s)
-        demand = Demand(partition, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
+        demand = Demand(partition, tenant, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
         while True:
             segment = None if log.remote is None else log.remote.find(offset)
             if segment is None:
@@ -245,7 +255,7 @@ class RemoteLogReader:
         return RemoteReadResult(region, aborted)
 
     def _read_ahead(self, fetch: Demand, index: SegmentIndex, number: int, size: int) -> None:
-        demand = Demand(fetch.partition, Priority.READ_AHEAD, is_transient=fetch.is_transient)
+        demand = Demand(fetch.partition, fetch.tenant, Priority.READ_AHEAD, is_transient=fetch.is_transient)
         self._request_following(demand, index, number, size)
         self._downloader.start_downloads()
 

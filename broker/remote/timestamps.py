@@ -19,6 +19,7 @@ from odradek.broker.remote.cache import ChunkCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, NO_TIMESTAMP, BatchHeader
 from odradek.protocol.records.errors import (
@@ -29,6 +30,7 @@ from odradek.protocol.records.errors import (
     RecordBodyTooLarge,
 )
 from odradek.storage.errors import CorruptRecord, CorruptRemoteObject, InvalidRecord, LogClosed, RemoteStorageError
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.timestamp_search import TimestampAndOffset, batch_timestamp, find_in_batch
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment
@@ -37,8 +39,6 @@ from odradek.storage.segment.log_file import parse_header_any_magic
 T = TypeVar("T")
 
 SEGMENTS_PER_STEP: Final = 2048
-MAX_CONCURRENT_SEARCHES: Final = 8
-"""Bounds the chunks that searches hold in memory."""
 TIMESTAMP_PROBE_BYTES: Final = 128 * 1024
 """How much of an uncached chunk is downloaded to find the timestamp of an offset."""
 
@@ -54,16 +54,23 @@ class RemoteTimestampSearch:
         chunks: The chunk cache.
         errors: Reports the offsets that have no segment.
         executors: Search the downloaded data.
+        slots: Limits the searches that run at a time.
     """
 
     def __init__(
-        self, *, downloader: Downloader, chunks: ChunkCache, errors: ReadErrorReporter, executors: Executors
+        self,
+        *,
+        downloader: Downloader,
+        chunks: ChunkCache,
+        errors: ReadErrorReporter,
+        executors: Executors,
+        slots: ResourceLimit,
     ) -> None:
         self._downloader = downloader
         self._chunks = chunks
         self._errors = errors
         self._executors = executors
-        self._searches = asyncio.Semaphore(MAX_CONCURRENT_SEARCHES)
+        self._searches = FairSemaphore(slots)
         self._waiters: dict[asyncio.Event, None] = {}
         self._is_stopping = False
 
@@ -73,7 +80,7 @@ class RemoteTimestampSearch:
         for waiter in self._waiters:
             waiter.set()
 
-    async def find_offset(self, partition: Partition, timestamp: int) -> TimestampAndOffset | None:
+    async def find_offset(self, partition: Partition, timestamp: int, tenant: str) -> TimestampAndOffset | None:
         """Return the first record at or after the log start offset whose timestamp is at least `timestamp`.
 
         If the result is None, the caller must plan its search of the local log without suspending first, because local
@@ -82,12 +89,16 @@ class RemoteTimestampSearch:
         async for segments in self._iter_segments(partition):
             for segment in segments:
                 if segment.max_timestamp >= timestamp:
-                    found = await self._search_segment(partition, segment, timestamp, partition.log.log_start_offset)
+                    found = await self._search_segment(
+                        partition, tenant, segment, timestamp, partition.log.log_start_offset
+                    )
                     if found is not None:
                         return found
         return None
 
-    async def find_max_timestamp(self, partition: Partition, min_timestamp: int) -> TimestampAndOffset | None:
+    async def find_max_timestamp(
+        self, partition: Partition, min_timestamp: int, tenant: str
+    ) -> TimestampAndOffset | None:
         """Return the first record with the largest timestamp, or None if that is below `min_timestamp`.
 
         As in the local log, the first segment is searched as a whole, even if the log starts inside it.
@@ -103,10 +114,10 @@ class RemoteTimestampSearch:
                         best, timestamp = segment, largest
             if best is None:
                 return None
-            index = await self._get_index(partition, best)
+            index = await self._get_index(partition, tenant, best)
             actual[best.segment_id] = max(index.max_timestamps, default=NO_TIMESTAMP)
             if actual[best.segment_id] >= timestamp:
-                return await self._search_segment(partition, best, timestamp, 0)
+                return await self._search_segment(partition, tenant, best, timestamp, 0)
 
     async def estimate_timestamp(self, partition: Partition, offset: int) -> int:
         """Return the timestamp of the batch that contains an offset, or -1 if it has none.
@@ -114,7 +125,7 @@ class RemoteTimestampSearch:
         At most the start of a chunk is downloaded. For a later batch of an uncached chunk, the result is interpolated.
         """
         segment = self._find_segment(partition, offset)
-        index = await self._get_index(partition, segment, Priority.LOOKUP)
+        index = await self._get_index(partition, UNKNOWN_TENANT, segment, Priority.LOOKUP)
         if (number := index.find_chunk(offset)) == index.chunk_count:
             return segment.max_timestamp
         if (chunk := self._chunks.get((segment.segment_id, number))) is not None:
@@ -155,13 +166,13 @@ class RemoteTimestampSearch:
             await asyncio.sleep(0)
 
     async def _search_segment(
-        self, partition: Partition, segment: RemoteSegment, timestamp: int, start_offset: int
+        self, partition: Partition, tenant: str, segment: RemoteSegment, timestamp: int, start_offset: int
     ) -> TimestampAndOffset | None:
-        async with self._searches:
-            index = await self._get_index(partition, segment)
+        async with self._searches.hold(tenant):
+            index = await self._get_index(partition, tenant, segment)
             for number in range(index.find_chunk(start_offset), index.chunk_count):
                 if index.max_timestamps[number] >= timestamp:
-                    table, data = await self._read_chunk(partition, index, number)
+                    table, data = await self._read_chunk(partition, tenant, index, number)
                     search = partial(_search_chunk, table, data, timestamp, start_offset, partition.log.config)
                     try:
                         found = await self._executors.run_cpu(partial(search, pooled=True))
@@ -172,15 +183,17 @@ class RemoteTimestampSearch:
         return None
 
     async def _get_index(
-        self, partition: Partition, segment: RemoteSegment, priority: Priority = Priority.FETCH
+        self, partition: Partition, tenant: str, segment: RemoteSegment, priority: Priority = Priority.FETCH
     ) -> SegmentIndex:
         return await self._wait_for(
-            partition, segment, lambda demand: self._downloader.get_index(demand, segment), priority
+            partition, tenant, segment, lambda demand: self._downloader.get_index(demand, segment), priority
         )
 
-    async def _read_chunk(self, partition: Partition, index: SegmentIndex, number: int) -> tuple[BatchTable, bytes]:
+    async def _read_chunk(
+        self, partition: Partition, tenant: str, index: SegmentIndex, number: int
+    ) -> tuple[BatchTable, bytes]:
         chunk = await self._wait_for(
-            partition, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
+            partition, tenant, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
         )
         self._chunks.end_lease(chunk)
         try:
@@ -191,6 +204,7 @@ class RemoteTimestampSearch:
     async def _wait_for(
         self,
         partition: Partition,
+        tenant: str,
         segment: RemoteSegment,
         get: Callable[[Demand], T | None],
         priority: Priority = Priority.FETCH,
@@ -200,14 +214,14 @@ class RemoteTimestampSearch:
         try:
             while is_readable(partition, segment):
                 changed.clear()
-                if (result := get(Demand(partition, priority, changed.set))) is not None:
+                if (result := get(Demand(partition, tenant, priority, changed.set))) is not None:
                     return result
                 if self._is_stopping:
                     raise RemoteStorageError("the broker is shutting down")
                 await changed.wait()
         finally:
             del self._waiters[changed]
-            self._downloader.forget(changed.set)
+            self._downloader.forget(tenant, changed.set)
         raise LogClosed(f"a remote segment of {partition.tp} was deleted during the search")
 
 

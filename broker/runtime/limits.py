@@ -76,6 +76,13 @@ class ResourceLimits:
         self.transactional_ids = configured("odradek.transactional.ids.max.bytes")
         self.open_transactions = configured("odradek.open.transactions.max.bytes")
         self.producer_ids = configured("odradek.max.producer.ids")
+        self.rejected_producers = fixed("rejected.producers", 10_000)
+        self.quota_sensors = fixed("quota.sensors", 40_000)
+        self.metadata_changes = fixed("metadata.changes", 16)
+        self.large_metadata_changes = fixed("large.metadata.changes", 2)
+        self.forwarded_requests = fixed("forwarded.requests", 16)
+        self.remote_downloads = fixed("remote.downloads", -1)  # derived from remote.log.reader.max.pending.tasks
+        self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
         self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.measured = (

@@ -309,7 +309,9 @@ class Broker:
             from odradek.broker.api.forwarding import RequestForwarder
 
             read_console = self._monitoring.read_for_peer if self._runtime.config.is_console_enabled else None
-            self._forwarder = RequestForwarder(self._network.socket_server, self._peers, read_console)
+            self._forwarder = RequestForwarder(
+                self._network.socket_server, self._peers, read_console, self._runtime.limits
+            )
         return self._forwarder
 
     def _create_http_security(self) -> tuple[MonitoredSecurity | None, HttpGate | None]:

@@ -166,6 +166,7 @@ class ClusterMode:
             log_dirs=storage.logs.dirs,
         )
         self.controller: SharedController = SharedController(
+            limits=runtime.limits,
             database=context.database,
             topic_policy=storage.topic_policy,
             clock=runtime.clock,
@@ -213,6 +214,7 @@ class ClusterMode:
             stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
             refresh_metadata=lambda: self.controller.refresh(),
             remote_stats=self.remote_stats,
+            rejected_producers=self._runtime.limits.rejected_producers,
         )
         return self.host
 

@@ -360,7 +360,11 @@ class NetworkComponents:
             lambda: len(storage.partitions) + storage.partitions.offline_count,
         )
         self.quotas = ClientQuotaPublisher(
-            build_quota_config(runtime.static_resolver), config, runtime.clock.monotonic_ns, runtime.tasks
+            build_quota_config(runtime.static_resolver),
+            config,
+            runtime.clock.monotonic_ns,
+            runtime.tasks,
+            runtime.limits.quota_sensors,
         )
         read_ahead_bytes = build_log_config(runtime.static_resolver, {}).read_ahead_max_bytes
         self.tls_acceptor = tls_acceptor = _create_tls_acceptor(runtime, controller, config)

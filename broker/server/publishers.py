@@ -35,6 +35,7 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import find_delivery_conflict
 from odradek.config.views import MetricsConfig, NetworkConfig, QuotaConfig
 from odradek.storage.dirs.manager import LogManager
+from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -51,11 +52,16 @@ class ClientQuotaPublisher:
     """Applies the quotas in the metadata image to the client and connection rate limiters."""
 
     def __init__(
-        self, config: QuotaConfig, network: NetworkConfig, monotonic_ns: Callable[[], int], tasks: TaskOwner
+        self,
+        config: QuotaConfig,
+        network: NetworkConfig,
+        monotonic_ns: Callable[[], int],
+        tasks: TaskOwner,
+        sensor_limit: ResourceLimit | None = None,
     ) -> None:
         windows = QuotaWindows(config.window_num, config.window_size_seconds * 1000)
         controller_windows = QuotaWindows(config.controller_window_num, config.controller_window_size_seconds * 1000)
-        self.clients = ClientQuotas(windows, controller_windows, monotonic_ns)
+        self.clients = ClientQuotas(windows, controller_windows, monotonic_ns, sensor_limit)
         self.connections = ConnectionRateQuotas(
             windows,
             self.clients.now_ms,

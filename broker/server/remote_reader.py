@@ -31,6 +31,6 @@ def create_remote_reader(
         executors=runtime.executors,
         config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_remote_reader_config),
         stats=stats,
-        pinned_files=runtime.limits.pinned_files,
+        limits=runtime.limits,
         now_ms=runtime.clock.now_ms,
     )

@@ -61,6 +61,7 @@ class SingleNodeMode:
             on_flushed=self._on_flushed,
         )
         self.controller = controller = QuorumController(
+            limits=runtime.limits,
             topic_policy=storage.topic_policy,
             snapshot_policy=build_snapshot_policy(runtime.config),
             clock=runtime.clock,

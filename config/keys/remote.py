@@ -235,8 +235,8 @@ KEYS: tuple[ConfigKey, ...] = (
         100,
         Range(1),
         MEDIUM,
-        "Maximum number of queued downloads. One Fetch request fills at most half of the queue, and its further "
-        "partitions wait.",
+        "Maximum number of queued downloads of one tenant. One Fetch request fills at most half of the queue, and its "
+        "further partitions wait.",
     ),
     broker_key(
         "remote.fetch.max.wait.ms",

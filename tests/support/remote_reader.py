@@ -15,10 +15,10 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.cache import CacheDisks
 from odradek.broker.remote.reader import RemoteLogReader
 from odradek.broker.remote.stats import RemoteStats
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import LogConfig, RemoteReaderConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import RemoteObjectMissing
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.layout import LOG_SUFFIX, data_range, make_segment_id, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import Chunk, ReadIndex, encode_read_index
@@ -68,7 +68,8 @@ class TieredHost:
         self.store = FakeStore()
         self.stats = RemoteStats()
         self.config = RemoteReaderConfig(fetch_max_wait_ms=600_000)  # so that a missed wakeup fails the test
-        self.pinned_files = ResourceLimit()
+        self.limits = ResourceLimits()
+        self.pinned_files = self.limits.pinned_files
         self.spare_bytes = 1 << 40
         self.cache_dir = Path(host.logs.dirs[0].path, REMOTE_INDEX_CACHE_DIR)
         self._segment_numbers = count()
@@ -83,7 +84,7 @@ class TieredHost:
             executors=host.executors,
             config=lambda: self.config,
             stats=self.stats,
-            pinned_files=self.pinned_files,
+            limits=self.limits,
             now_ms=host.clock.now_ms,
             now_s=lambda: host.clock.wall_ms / 1000,
         )

@@ -371,14 +371,14 @@ class AlterConfigsApi:
     ) -> list[AlterConfigResult]:
         """Apply the authorized changes and return all results in request order."""
         if context.authorizer is None:
-            return await self._apply(resource_changes, validate_only=validate_only)
+            return await self._apply(resource_changes, context.tenant, validate_only=validate_only)
         counts = Counter(await collect(change.resource for change in resource_changes))
         errors = [
             await self._authorize(change, counts[change.resource], context, logger_permission)
             async for change in sliced(resource_changes)
         ]
         authorized = [change for change, error in zip(resource_changes, errors, strict=True) if error is None]
-        results = iter(await self._apply(authorized, validate_only=validate_only))
+        results = iter(await self._apply(authorized, context.tenant, validate_only=validate_only))
         return await collect(
             next(results) if error is None else AlterConfigResult(change.resource, error)
             for change, error in zip(resource_changes, errors, strict=True)
@@ -404,7 +404,7 @@ class AlterConfigsApi:
         return None
 
     async def _apply(
-        self, resource_changes: Sequence[ResourceChange], *, validate_only: bool
+        self, resource_changes: Sequence[ResourceChange], tenant: str, *, validate_only: bool
     ) -> list[AlterConfigResult]:
         """Apply the changes and return their results in request order.
 
@@ -414,7 +414,7 @@ class AlterConfigsApi:
             resource_change for resource_change in resource_changes if not _is_logger_change(resource_change)
         ]
         try:
-            controller_results = iter(await self._persist(persistent_changes, validate_only=validate_only))
+            controller_results = iter(await self._persist(persistent_changes, tenant, validate_only=validate_only))
         except MetadataError as exc:
             return await collect(
                 AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes
@@ -428,23 +428,26 @@ class AlterConfigsApi:
             for resource_change in resource_changes
         )
 
-    async def _persist(self, changes: Sequence[ResourceChange], *, validate_only: bool) -> list[AlterConfigResult]:
+    async def _persist(
+        self, changes: Sequence[ResourceChange], tenant: str, *, validate_only: bool
+    ) -> list[AlterConfigResult]:
         """Pass the changes to the controller, except one that a TLS listener rejects. Then reload the stores."""
+        alter = partial(self._controller.alter_configs, tenant=tenant)
         tls_listeners, resource = self._tls_listeners, (BROKER_RESOURCE, str(self._node_id))
         own_changes = [change for change in changes if change.resource == resource] if tls_listeners else []
         if tls_listeners is None or len(own_changes) != 1:  # the controller rejects duplicates
-            return await self._controller.alter_configs(changes, validate_only=validate_only)
+            return await alter(changes, validate_only=validate_only)
         (change,) = own_changes
-        if (await self._controller.alter_configs(own_changes, validate_only=True))[0].error is None:
+        if (await alter(own_changes, validate_only=True))[0].error is None:
             values = preview_changes(change, self._controller.image.configs.get(resource, {}))
             try:
                 await tls_listeners.validate(values, [each.name for each in change.changes])
             except InvalidSslConfig as error:
                 others = [other for other in changes if other is not change]
-                results = await self._controller.alter_configs(others, validate_only=validate_only)
+                results = await alter(others, validate_only=validate_only)
                 results.insert(changes.index(change), AlterConfigResult(resource, InvalidRequest(str(error))))
                 return results
-        results = await self._controller.alter_configs(changes, validate_only=validate_only)
+        results = await alter(changes, validate_only=validate_only)
         if not validate_only:
             await tls_listeners.reload()
         return results

@@ -488,6 +488,7 @@ class DelayedShareFetch(DelayedOperation):
                     is_record_limit=request.share_acquire_mode == RECORD_LIMIT_MODE,
                     max_bytes=max_bytes,
                     is_first=not reads,
+                    tenant=self._context.tenant,
                 )
             except (ShareError, PartitionError, StorageError) as failure:
                 if self._record_failure(key, share_partition, failure):

@@ -188,6 +188,7 @@ class ShareLogReader:
         is_record_limit: bool,
         max_bytes: int,
         is_first: bool,
+        tenant: str,
     ) -> ShareRead | None:
         """Locate the next batches, and archive the offsets before them that compaction has removed.
 
@@ -197,6 +198,7 @@ class ShareLogReader:
             is_record_limit: Whether `max_records` may not be exceeded.
             max_bytes: Size limit.
             is_first: Whether the response is still empty, so that the first batch may exceed `max_bytes`.
+            tenant: Holds the downloads from the remote tier.
 
         Returns:
             The batches, or None if none can be read now.
@@ -213,7 +215,9 @@ class ShareLogReader:
             spans = records.select(max_records, is_record_limit, share_partition.config)
             if not spans or spans[0].first >= max_offset:
                 return None
-            read = self._read_batches(share_partition, spans[0].first, spans[-1].end, max_offset, max_bytes, is_first)
+            read = self._read_batches(
+                share_partition, spans[0].first, spans[-1].end, max_offset, max_bytes, is_first, tenant
+            )
             if read is None:
                 return None
             if read.base_offsets[0] <= spans[0].first:
@@ -233,7 +237,14 @@ class ShareLogReader:
             read.region.release()
 
     def _read_batches(
-        self, share_partition: SharePartition, first: int, end: int, max_offset: int, max_bytes: int, is_first: bool
+        self,
+        share_partition: SharePartition,
+        first: int,
+        end: int,
+        max_offset: int,
+        max_bytes: int,
+        is_first: bool,
+        tenant: str,
     ) -> ShareRead | None:
         """Locate the batches that overlap [first, end), or else the next one."""
         log, is_read_committed = share_partition.partition.log, share_partition.config.is_read_committed
@@ -249,6 +260,7 @@ class ShareLogReader:
             region, aborted, local_offset = require_remote_reader(self._fetch.remote_reader).read(
                 share_partition.partition,
                 first,
+                tenant=tenant,
                 max_bytes=max_bytes,
                 max_offset=max_offset,
                 min_one_batch=is_first,
@@ -257,7 +269,7 @@ class ShareLogReader:
                 last_offset=end - 1,
             )
             if local_offset >= 0:
-                return self._read_batches(share_partition, local_offset, end, max_offset, max_bytes, is_first)
+                return self._read_batches(share_partition, local_offset, end, max_offset, max_bytes, is_first, tenant)
         if region is None:
             return None
         is_growing = (

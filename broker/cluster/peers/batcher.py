@@ -3,23 +3,60 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from typing import Generic, TypeVar
+from itertools import chain, islice
+from typing import Generic, NamedTuple, TypeVar
 
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.storage.limits import ResourceLimit
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 R = TypeVar("R")
 
 MAX_BATCH_CALLS = 500
+MAX_BATCH_SIZE = 10_000
+"""A request that is too large for the other broker would fail all calls, including those of other tenants."""
 MAX_QUEUED_CALLS = 100_000
 
 
+class _Call(NamedTuple, Generic[K, T, R]):
+    key: K
+    item: T
+    size: int
+    result: asyncio.Future[R | None]
+
+
+class _Queue(Generic[K, T, R]):
+    """The calls for one broker by source, in the order in which the sources are served."""
+
+    def __init__(self) -> None:
+        self.calls: OrderedDict[str, deque[_Call[K, T, R]]] = OrderedDict()
+        self.limit = ResourceLimit(maximum=MAX_QUEUED_CALLS)
+
+    def take_batch(self) -> list[_Call[K, T, R]]:
+        batch: dict[K, _Call[K, T, R]] = {}
+        sources, size = deque(islice(self.calls, MAX_BATCH_CALLS)), 0
+        while sources and len(batch) < MAX_BATCH_CALLS and size < MAX_BATCH_SIZE:
+            source = sources.popleft()
+            if (call := self.calls[source][0]).key not in batch:
+                calls = self.calls.pop(source)
+                batch[call.key] = calls.popleft()
+                size += call.size
+                self.limit.add(-1, source)
+                if calls:
+                    self.calls[source] = calls
+                    sources.append(source)
+        return list(batch.values())
+
+
 class PeerBatcher(Generic[K, T, R]):
-    """Combines the calls for a broker, in order, into requests that contain each key at most once.
+    """Combines the calls for a broker into requests that contain each key at most once.
+
+    Each call has a source, such as a transaction or a group. The sources take turns, and each one's calls keep their
+    order.
 
     Args:
         tasks: Runs one task for each broker that has queued calls.
@@ -30,37 +67,34 @@ class PeerBatcher(Generic[K, T, R]):
     def __init__(self, tasks: TaskOwner, send: Callable[[int, dict[K, T]], Awaitable[Mapping[K, R]]]) -> None:
         self._tasks = tasks
         self._send = send
-        self._queues: dict[int, deque[tuple[K, T, asyncio.Future[R | None]]]] = {}  # each has a running `_drain`
+        self._queues: dict[int, _Queue[K, T, R]] = {}  # each has a running `_drain`
 
-    async def call(self, node_id: int, key: K, item: T) -> R | None:
-        """Return the item's result, or None if the broker did not respond with one."""
+    async def call(self, node_id: int, key: K, item: T, *, source: str, size: int = 1) -> R | None:
+        """Return the item's result, or None if the broker did not respond with one. `size` is in partitions."""
         queue = self._queues.get(node_id)
         if queue is None:
-            queue = self._queues[node_id] = deque()
+            queue = self._queues[node_id] = _Queue()
             self._tasks.spawn("peer-requests", self._drain(node_id))
-        if len(queue) >= MAX_QUEUED_CALLS:
+        if not queue.limit.try_acquire(1, source):
             return None
         future: asyncio.Future[R | None] = asyncio.get_running_loop().create_future()
-        queue.append((key, item, future))
+        queue.calls.setdefault(source, deque()).append(_Call(key, item, size, future))
         return await future
 
     async def _drain(self, node_id: int) -> None:
         queue = self._queues[node_id]
+        batch: list[_Call[K, T, R]] = []
         try:
-            while queue:
-                items: dict[K, T] = {}
-                for key, item, _ in queue:
-                    if key in items or len(items) == MAX_BATCH_CALLS:
-                        break
-                    items[key] = item
-                results = await self._send(node_id, items)
-                for key in items:
-                    _complete(queue.popleft()[2], results.get(key))
+            while batch := queue.take_batch():
+                results = await self._send(node_id, {call.key: call.item for call in batch})
+                for call in batch:
+                    _complete(call.result, results.get(call.key))
         except PeerUnavailable:
             pass  # The queued calls fail too, instead of each batch waiting for its own timeout.
         finally:
-            for _, _, future in self._queues.pop(node_id):
-                _complete(future, None)
+            del self._queues[node_id]
+            for call in chain(batch, *queue.calls.values()):
+                _complete(call.result, None)
 
 
 def _complete(future: asyncio.Future[R | None], result: R | None) -> None:

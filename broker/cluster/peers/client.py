@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
-from odradek.broker.client.peers import PeerUnavailable
+from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, PeerUnavailable
 from odradek.broker.cluster.addresses import connect_to_any, resolve
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
@@ -38,7 +38,7 @@ T = TypeVar("T")
 REQUEST_TIMEOUT_S = 5.0
 MAX_CONNECTIONS = 4
 MAX_PENDING_REQUESTS = 256
-"""Per peer, including the requests in flight."""
+"""Per peer, including the requests in flight. Envelopes do not count, because the console limits them per tenant."""
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 LOG_INTERVAL_S = 30.0
@@ -63,7 +63,7 @@ class _Peer:
         self.broker_epoch = broker_epoch
         self.endpoint = endpoint
         self.slots = asyncio.Semaphore(MAX_CONNECTIONS)
-        self.envelope_slots = asyncio.Semaphore(MAX_CONNECTIONS)  # console users must not delay transaction markers
+        self.envelope_slots = asyncio.Semaphore(MAX_ENVELOPE_CONNECTIONS)
         self.idle: list[AsyncConnection] = []
         self.pending_count = 0
         self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
@@ -209,9 +209,9 @@ class PeerClient:
     async def _use_connection(
         self, peer: _Peer, action: Callable[[AsyncConnection], Awaitable[T]], is_envelope: bool
     ) -> T:
-        if peer.pending_count >= MAX_PENDING_REQUESTS:
+        if not is_envelope and peer.pending_count >= MAX_PENDING_REQUESTS:
             raise PeerUnavailable("too many pending requests")
-        peer.pending_count += 1
+        peer.pending_count += not is_envelope
         try:
             async with peer.envelope_slots if is_envelope else peer.slots:
                 connection = peer.take_idle() or await self._connect(peer)
@@ -228,7 +228,7 @@ class PeerClient:
                     peer.close()
                 return response
         finally:
-            peer.pending_count -= 1
+            peer.pending_count -= not is_envelope
 
     async def _connect(self, peer: _Peer) -> AsyncConnection:
         if loop_time_s() < peer.next_connect_s:

@@ -56,7 +56,7 @@ class ShareStateRouter:
         node_id = self._coordinator.find_coordinator(key.coordinator_key)
         if node_id in (self._node_id, NO_LEADER):
             return await self._coordinator.execute(api_key, key, request)
-        row = await self._batcher.call(node_id, next(self._call_ids), _Call(api_key, key, request))
+        row = await self._batcher.call(node_id, next(self._call_ids), _Call(api_key, key, request), source=key.group_id)
         if row is None:
             raise ShareStateError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
         if row.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:

@@ -45,6 +45,7 @@ from odradek.protocol.messages.write_txn_markers import (
     WriteTxnMarkersRequest,
 )
 from odradek.storage.env.clock import Rng
+from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 from odradek.storage.types import TopicPartition
 
 ADD_PARTITIONS_VERSION = 5
@@ -115,7 +116,7 @@ class MarkerRouter:
             return
         marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
         code = await self._batcher.call(
-            partition.leader, (producer_id, tp), _MarkerWrite(marker, partition.leader_epoch)
+            partition.leader, (producer_id, tp), _MarkerWrite(marker, partition.leader_epoch), source=str(producer_id)
         )
         if code is not ErrorCode.NONE:
             raise ApiError(code or ErrorCode.NETWORK_EXCEPTION, f"broker {partition.leader} did not write a marker")
@@ -201,7 +202,10 @@ class VerificationRouter:
                 for topic, indexes in group_by_topic(partitions).items()
             ],
         )
-        codes = await self._batcher.call(node_id, transactional_id, transaction) or {}
+        size = len(partitions) + len(transactional_id.encode()) // MAX_TOPIC_LENGTH
+        codes = (
+            await self._batcher.call(node_id, transactional_id, transaction, source=transactional_id, size=size) or {}
+        )
         return {tp: codes.get(tp, ErrorCode.COORDINATOR_NOT_AVAILABLE) for tp in partitions}
 
     async def _send(

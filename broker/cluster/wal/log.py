@@ -236,9 +236,9 @@ class WriteAheadLog:
         """See `PartitionWal`."""
         return self.capacity.is_full and not self.capacity.is_rejecting
 
-    async def wait_for_capacity(self) -> None:
+    async def wait_for_capacity(self, tenant: str) -> None:
         """See `PartitionWal`."""
-        await self.capacity.wait()
+        await self.capacity.wait(tenant)
 
     def accepts_append(self, is_from_client: bool) -> bool:
         """See `PartitionWal`."""

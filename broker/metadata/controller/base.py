@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from types import NoneType
 from typing import NamedTuple, TypeVar
@@ -37,6 +38,7 @@ from odradek.broker.metadata.controller.topics import (
     plan_delete_topics,
 )
 from odradek.broker.metadata.errors import (
+    ControllerUnavailable,
     MetadataError,
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
@@ -47,11 +49,15 @@ from odradek.broker.metadata.log import Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.topic_names import protected_topics
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.tasks import TaskOwner, ensure_task
+from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -62,6 +68,7 @@ Planner = Callable[[MetadataImage, TopicControlContext], ControllerResult[R]]
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
 
+SLOT_TIMEOUT_S = 60.0
 AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
 """The record count triggers a snapshot only after at least this many new records. Fewer replay quickly anyway."""
@@ -86,6 +93,7 @@ class Controller(ABC):
         rng: Generates topic ids.
         run_in_executor: Runs blocking I/O and large operations.
         tasks: Owns the background tasks and receives their failures.
+        limits: Has the slots for the operations of clients.
 
     Attributes:
         image: The committed metadata, which is visible to the rest of the broker.
@@ -100,7 +108,11 @@ class Controller(ABC):
         rng: Rng,
         run_in_executor: RunInExecutor,
         tasks: TaskOwner,
+        limits: ResourceLimits | None,
     ) -> None:
+        limits = limits or ResourceLimits()
+        self._slots = FairSemaphore(limits.metadata_changes)
+        self._large_slots = FairSemaphore(limits.large_metadata_changes)
         self._topic_policy = topic_policy
         self._protected_topics = protected_topics(topic_policy.broker_config)
         self._clock = clock
@@ -178,6 +190,7 @@ class Controller(ABC):
         *,
         validate_only: bool = False,
         charge_quota: ChargeMutationQuota = unlimited_quota,
+        tenant: str = UNKNOWN_TENANT,
     ) -> list[CreateTopicResult]:
         """Create topics.
 
@@ -185,6 +198,7 @@ class Controller(ABC):
             topics: The topics to create.
             validate_only: Validate without writing records.
             charge_quota: Charges the new partitions to the client's mutation quota.
+            tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:
             One result per distinct name, in request order.
@@ -193,7 +207,8 @@ class Controller(ABC):
             return []
         default_count = self._topic_policy.broker_config.num_partitions
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute(
+            return await self._execute_in_turn(
+                tenant,
                 lambda image, policy: plan_within_quota(
                     partial(plan_create_topics, image, topics, policy, self._new_topic_id)
                 ),
@@ -210,6 +225,7 @@ class Controller(ABC):
         *,
         access: DeletionAccess | None = None,
         charge_quota: ChargeMutationQuota = unlimited_quota,
+        tenant: str = UNKNOWN_TENANT,
     ) -> list[DeleteTopicResult]:
         """Delete topics.
 
@@ -217,6 +233,7 @@ class Controller(ABC):
             topics: The topics, each identified by name or id.
             access: The client's access to those topics, or None if it may delete every topic.
             charge_quota: Charges the deleted partitions to the client's mutation quota.
+            tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:
             One result per distinct entry.
@@ -235,10 +252,12 @@ class Controller(ABC):
             if topic is not None and (access is None or topic.name in access.deletable):
                 size += len(topic.partitions)
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self.execute(
-                lambda image: plan_within_quota(
+            return await self._execute_in_turn(
+                tenant,
+                lambda image, _: plan_within_quota(
                     lambda charge: plan_delete_topics(image, topics, charge, access, self._protected_topics)
                 ),
+                validate_only=False,
                 size=size,
             )
 
@@ -248,6 +267,7 @@ class Controller(ABC):
         *,
         validate_only: bool = False,
         charge_quota: ChargeMutationQuota = unlimited_quota,
+        tenant: str = UNKNOWN_TENANT,
     ) -> list[CreatePartitionsResult]:
         """Add partitions to existing topics.
 
@@ -255,6 +275,7 @@ class Controller(ABC):
             topics: The topics and their new partition counts.
             validate_only: Validate without writing records.
             charge_quota: Charges the new partitions to the client's mutation quota.
+            tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:
             One result per distinct name, in request order.
@@ -262,7 +283,8 @@ class Controller(ABC):
         if not topics:
             return []
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute(
+            return await self._execute_in_turn(
+                tenant,
                 lambda image, policy: plan_within_quota(
                     lambda charge: plan_create_partitions(
                         image, topics, policy.cordoned_brokers(image), charge, self._protected_topics, policy.replicas
@@ -295,20 +317,22 @@ class Controller(ABC):
         )
 
     async def alter_configs(
-        self, entries: Sequence[ResourceChange], *, validate_only: bool = False
+        self, entries: Sequence[ResourceChange], *, validate_only: bool = False, tenant: str = UNKNOWN_TENANT
     ) -> list[AlterConfigResult]:
         """Alter dynamic configs.
 
         Args:
             entries: The changes for each resource.
             validate_only: Validate without writing records.
+            tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:
             One result per entry, in request order.
         """
         if not entries:
             return []
-        return await self._execute(
+        return await self._execute_in_turn(
+            tenant,
             lambda image, policy: plan_alter_configs(
                 image, entries, policy.resolver(image), self._node_id, self._protected_topics
             ),
@@ -317,7 +341,7 @@ class Controller(ABC):
         )
 
     async def auto_create_topics(
-        self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota
+        self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota, tenant: str = UNKNOWN_TENANT
     ) -> list[CreateTopicResult]:
         """Create missing topics with the broker defaults, or with the fixed configs of an internal topic.
 
@@ -326,6 +350,7 @@ class Controller(ABC):
         Args:
             names: Topic names. Existing topics are skipped.
             charge_quota: Charges the new partitions to the client's mutation quota.
+            tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:
             One result per missing topic.
@@ -335,7 +360,7 @@ class Controller(ABC):
             async for name in sliced(dict.fromkeys(names))
             if name not in self.image.topics_by_name
         ]
-        results = await self.create_topics(missing, charge_quota=charge_quota)
+        results = await self.create_topics(missing, charge_quota=charge_quota, tenant=tenant)
         failed = [
             result
             for result in results
@@ -371,11 +396,35 @@ class Controller(ABC):
         Returns:
             The planner's result.
         """
-        return await self._execute(lambda image, _: planner(image), validate_only=validate_only, size=size)
+        return await self._execute_in_turn(
+            UNKNOWN_TENANT, lambda image, _: planner(image), validate_only=validate_only, size=size
+        )
+
+    async def _execute_in_turn(self, tenant: str, planner: Planner[R], *, validate_only: bool, size: int) -> R:
+        """Like `_execute`, whose queue is first in, first out. A tenant may have only a few operations in it."""
+        with ExitStack() as held:
+            if tenant != UNKNOWN_TENANT:
+                await ensure_task()  # a handler that is cancelled before its task starts runs no cleanup
+                slots = self._slots if size <= MAX_INLINE_OPERATION_SIZE else self._large_slots
+                must_wait = not slots.try_acquire(tenant)
+                if must_wait:
+                    try:
+                        async with timeout(SLOT_TIMEOUT_S):
+                            await slots.acquire(tenant)
+                    except TimeoutError:
+                        slots.limit.record_hit(tenant)
+                        raise ControllerUnavailable("Too many metadata changes are pending.") from None
+                held.callback(slots.release, tenant)
+                if must_wait and not self.is_available:  # otherwise the waiters would time out one after another
+                    raise ControllerUnavailable("The metadata database is unavailable.")
+            return await self._execute(planner, validate_only=validate_only, size=size, held=held)
 
     @abstractmethod
-    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int) -> R:
-        """Plan an operation from the latest metadata, and return once its records are committed and published."""
+    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int, held: ExitStack) -> R:
+        """Plan an operation from the latest metadata, and return once its records are committed and published.
+
+        `held` releases the operation's slot. An operation that stays queued without its caller must take it over.
+        """
 
     async def _plan(self, planner: Planner[R], image: MetadataImage, size: int) -> ControllerResult[R]:
         policy = self._topic_policy

@@ -20,6 +20,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -60,6 +61,7 @@ from odradek.broker.metadata.snapshot import (
 )
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.stored.cluster import AbortTransactionRecord
 from odradek.storage.env.clock import Clock, Rng
@@ -109,6 +111,7 @@ class QuorumController(Controller):
         rng: Generates topic ids.
         run_in_executor: Runs blocking metadata log I/O.
         tasks: Owns the background tasks and receives their failures.
+        limits: Has the slots for the operations of clients.
         can_snapshot: Returns False while a subscriber needs the next startup to replay the records since the latest
             snapshot.
     """
@@ -122,9 +125,12 @@ class QuorumController(Controller):
         rng: Rng,
         run_in_executor: RunInExecutor,
         tasks: TaskOwner,
+        limits: ResourceLimits | None = None,
         can_snapshot: Callable[[], bool] = lambda: True,
     ) -> None:
-        super().__init__(topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks)
+        super().__init__(
+            topic_policy=topic_policy, clock=clock, rng=rng, run_in_executor=run_in_executor, tasks=tasks, limits=limits
+        )
         self._log: MetadataLog  # set by load
         self._snapshot_policy = snapshot_policy
         # The committed image plus all uncommitted records. The next operation is validated against it.
@@ -290,7 +296,7 @@ class QuorumController(Controller):
             if self._retention_task is None:
                 self._retention_task = self._tasks.spawn("retention", self._apply_retention())
 
-    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int) -> R:
+    async def _execute(self, planner: Planner[R], *, validate_only: bool, size: int, held: ExitStack) -> R:
         """Plan, append and replay records, then wait until they and all earlier records are durable."""
         async with self._write_lock:
             plan = await self._plan(planner, self._pending_image, size)
@@ -299,7 +305,9 @@ class QuorumController(Controller):
                 prepared = await self._run_in_executor(partial(self._prepare, records))
             commit_future = self._submit(records, prepared)
         if commit_future is not None:
-            await commit_future
+            slot = held.pop_all()
+            commit_future.add_done_callback(lambda _: slot.close())
+            await asyncio.shield(commit_future)
         return plan.result
 
     def _submit(self, records: Sequence[object], prepared: _PreparedBatch | None = None) -> asyncio.Future[None] | None:

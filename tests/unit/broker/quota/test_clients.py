@@ -13,6 +13,7 @@ from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, SensorKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
 from odradek.broker.runtime.tasks import start_inline
+from odradek.storage.limits import ResourceLimit
 
 PRINCIPAL = "User:ann"
 DEFAULT_CLIENT_ENTITY = (("client-id", None),)
@@ -23,7 +24,8 @@ class QuotaHarness:
 
     def __init__(self) -> None:
         self.now_ns = 5_000_000_000
-        self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns)
+        self.limit = ResourceLimit()
+        self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns, self.limit)
 
     def set_default_quotas(self, **values: float) -> None:
         self.quotas.update_quotas({DEFAULT_CLIENT_ENTITY: values} if values else {})
@@ -274,7 +276,7 @@ def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
 
 
 def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager_module, "MAX_SENSORS", 2)
+    harness.limit.resize(2)
     monkeypatch.setattr(manager_module, "MAX_CACHED_CLIENTS", 2)
     harness.set_default_quotas(producer_byte_rate=100)
     for client_id in ("a", "b", "a", "c", "a"):
@@ -283,14 +285,25 @@ def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatc
     assert harness.produce(0, client_id="a") == 2_000
 
 
-def test_total_key_length_limits_sensor_count(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager_module, "MAX_TOTAL_KEY_LENGTH", 100)
+def test_total_key_length_limits_sensor_count(harness: QuotaHarness) -> None:
+    harness.limit.resize(5)
     harness.set_default_quotas(producer_byte_rate=100)
     for name in "abc":
-        harness.produce(1, client_id=40 * name)
+        harness.produce(1, client_id=400 * name)
     assert {key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)} == {"b", "c"}
-    harness.produce(1, client_id=300 * "d")
+    harness.produce(1, client_id=3000 * "d")
     assert [key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)] == ["d"]
+
+
+def test_a_tenant_cannot_evict_the_sensors_of_another(harness: QuotaHarness) -> None:
+    harness.limit.resize(10)
+    harness.set_default_quotas(producer_byte_rate=100)
+    harness.produce(1200)
+    for index in range(20):
+        harness.quotas.create_request_quotas(PRINCIPAL, str(index), 1, 0, "heavy").record_produce(expects_response=True)
+    assert (harness.produce(0), harness.limit.last_hit_tenant) == (2_000, "heavy")
+    harness.quotas.update_quotas({})
+    assert harness.limit.used == 0
 
 
 def test_long_client_ids_are_not_cached(harness: QuotaHarness) -> None:

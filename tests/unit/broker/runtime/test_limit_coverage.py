@@ -30,6 +30,10 @@ OUTSIDE_THE_TABLE = {
     "cluster/catalog/hydration.py:_scheduled_slots": "only a leadership change loads a scheduled log",
     "cluster/catalog/merge.py:_downloads": BACKGROUND,
     "cluster/catalog/release_check.py:_slots": BACKGROUND,
+    "api/forwarding.py:lambda": "divided among tenants like forwarded.requests, but per destination",
+    "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
+    "cluster/peers/client.py:envelope_slots": "RequestForwarder divides as many slots among the tenants",
+    "cluster/peers/client.py:slots": "only the batchers and the lag monitor use them, with a few requests each",
     "remote/store.py:_large_uploads": BACKGROUND,
 }
 """By file in broker/ and the first name on the line."""

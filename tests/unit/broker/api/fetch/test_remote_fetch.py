@@ -518,7 +518,7 @@ async def test_a_damaged_cache_file_is_downloaded_again(
     path.write_bytes(intact[:10] if is_truncated else b"\1" + intact[1:])
     if is_lookup:
         with pytest.raises(RemoteStorageError):
-            await tiered.reader.timestamps.find_offset(partition, 0)
+            await tiered.reader.timestamps.find_offset(partition, 0, "")
     else:
         assert read() != intact
         await tiered.reader.run_maintenance()
@@ -537,8 +537,37 @@ async def test_a_read_among_100_000_segments_downloads_only_its_own(tiered: Tier
     partition.maybe_increment_high_watermark()
     partition.log.attach_remote_log(RemoteLog([first, *others, last]))
     search = tiered.reader.timestamps
-    for found in (await search.find_offset(partition, NOW_MS + 1), await search.find_max_timestamp(partition, 0)):
+    for found in (
+        await search.find_offset(partition, NOW_MS + 1, ""),
+        await search.find_max_timestamp(partition, 0, ""),
+    ):
         assert found is not None and found.offset == count - 1
-    assert await search.find_offset(partition, NOW_MS + 2) is None
+    assert await search.find_offset(partition, NOW_MS + 2, "") is None
     assert await consume(consumer, count, count - 1) == [count - 1]
     assert tiered.store.requests == [read_index_range(last), data_range(last)]
+
+
+@pytest.mark.parametrize("is_search", [False, True])
+async def test_a_tenant_that_fills_the_queue_and_the_cache_does_not_block_another(
+    tiered: TieredHost, consumer: Consumer, is_search: bool
+) -> None:
+    """The clock stands still, so no lease expires."""
+    tiered.configure(cache_bytes=8 * BATCH_BYTES, max_pending_tasks=3)
+    heavy, light, reader = tiered.create("heavy"), tiered.create("t"), tiered.reader
+    tiered.upload(heavy, [batch()] * 40)
+    fill(tiered, light)
+    for offset in range(2, 40, 2):
+        reader.read(
+            heavy, offset, tenant="heavy", max_bytes=1, max_offset=40, min_one_batch=True, include_aborted=False
+        )
+        await tiered.settle()
+    searches = [asyncio.create_task(reader.timestamps.find_offset(heavy, 0, "heavy")) for _ in range(20)]
+    await wait_until(lambda: tiered.limits.remote_searches.used)
+    assert tiered.limits.remote_downloads.used_by_tenant == {"heavy": 3}
+    if is_search:
+        assert await reader.timestamps.find_offset(light, 0, "light") is not None
+    else:
+        assert offsets(await consumer.fetch_partition(("t", 0, 0))) == [0, 1]
+    for search in searches:
+        search.cancel()
+    await asyncio.wait(searches)

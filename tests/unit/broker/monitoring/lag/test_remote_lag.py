@@ -48,7 +48,7 @@ async def test_a_timestamp_is_looked_up_or_interpolated_once(
 async def test_a_chunk_that_a_consumer_has_read_is_not_downloaded_again(
     harness: LagHarness, tiered: TieredHost
 ) -> None:
-    await tiered.reader.timestamps.find_offset(harness.host.manager.get("t", 0), 0)
+    await tiered.reader.timestamps.find_offset(harness.host.manager.get("t", 0), 0, "")
     tiered.store.requests.clear()
     for offset in (10, 20):
         harness.commit("g", "t", offset)

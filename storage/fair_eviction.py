@@ -1,0 +1,47 @@
+"""Eviction from a cache whose capacity is divided among tenants."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+from odradek.storage.limits import ResourceLimit
+
+K = TypeVar("K")
+
+
+class FairEvictionPolicy(Generic[K]):
+    """Tracks the keys of a cache, and evicts the least recently used ones of the heaviest tenant.
+
+    Args:
+        limit: The total size of the entries. The caller records a hit if an eviction loses something of value.
+    """
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self.limit = limit
+        self._tenants: dict[K, str] = {}
+        self._sizes: dict[str, OrderedDict[K, int]] = {}
+
+    def add(self, key: K, tenant: str, size: int = 1) -> list[tuple[K, str]]:
+        """Account for a new key. Return the other keys that the caller must evict, each with its tenant."""
+        limit, evicted = self.limit, []
+        while self._sizes and limit.used + size > limit.maximum:
+            heaviest = limit.find_heaviest_tenant()
+            oldest = next(iter(self._sizes[heaviest]))
+            self.remove(oldest)
+            evicted.append((oldest, heaviest))
+        self._tenants[key] = tenant
+        self._sizes.setdefault(tenant, OrderedDict())[key] = size
+        limit.add(size, tenant)
+        return evicted
+
+    def touch(self, key: K) -> None:
+        """Mark a key as the most recently used one. It keeps its tenant."""
+        self._sizes[self._tenants[key]].move_to_end(key)
+
+    def remove(self, key: K) -> None:
+        """Release a key."""
+        tenant = self._tenants.pop(key)
+        self.limit.add(-self._sizes[tenant].pop(key), tenant)
+        if not self._sizes[tenant]:
+            del self._sizes[tenant]

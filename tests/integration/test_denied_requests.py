@@ -1,0 +1,220 @@
+"""A denied request causes no work and holds nothing, whether or not its resources exist.
+
+The tests are generated from the tables of Kafka routes and console pages. They count effects instead of measuring time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from types import coroutine
+from typing import Any
+
+import pytest
+
+from odradek.broker.api.routes import ROUTES
+from odradek.broker.cluster.controller import SharedController
+from odradek.broker.cluster.host import ClusterHosting
+from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime
+from odradek.broker.metadata.controller.quorum_controller import QuorumController
+from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.remote.reader import RemoteLogReader
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.server import broker as broker_module
+from odradek.broker.server.handlers import build_routes
+from odradek.config.keys.security import STANDARD_AUTHORIZER
+from odradek.testing import EmbeddedBroker
+from tests.support import batches, sasl, wire
+from tests.support.acl_matrix import requests
+from tests.support.acl_matrix.requests import MISSING, OTHER, SCRATCH, TOPIC
+from tests.support.offsets import commit
+from tests.support.raw_client import RawClient, eventually
+
+PASSWORD = "password"
+GRANTS = {"nobody": None, "owner": AclOperation.ALL, "observer": AclOperation.DESCRIBE}
+"""Each user's only ACL, which is for TOPIC and EMPTY_GROUP."""
+PROPERTIES = sasl.sasl_properties(dict.fromkeys(("admin", *GRANTS), PASSWORD)) | {
+    "authorizer.class.name": STANDARD_AUTHORIZER,
+    "super.users": "User:admin",
+    "auto.leader.rebalance.enable": "false",
+    "offsets.topic.num.partitions": "1",
+    "transaction.state.log.num.partitions": "1",
+}
+COUNTED_METHODS = {
+    QuorumController: ("refresh", "_execute"),
+    SharedController: ("refresh", "_execute"),
+    ClusterHosting: ("on_produce_rejected",),
+    CoordinatorRuntime: ("get_shard", "_schedule"),
+    RemoteLogReader: ("read",),
+}
+"""Work that may need neither a wait nor a task, unlike a call of a disk, a database, a store or another broker."""
+
+
+class EffectCounter:
+    """Counts what the handlers do for the users in GRANTS."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.effects: Counter[str] = Counter()
+        self._handler_thread: int | None = None
+        patch.setattr(broker_module, "build_routes", self._build_routes)
+        for owner, names in COUNTED_METHODS.items():
+            for name in names:
+                patch.setattr(owner, name, self._count_calls(getattr(owner, name)))
+
+    def _count_calls(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self.effects[method.__name__] += self._handler_thread == threading.get_ident()
+            return method(*args, **kwargs)
+
+        return call
+
+    def _build_routes(self, **parts: Any) -> tuple[Any, ...]:
+        routes, *handlers = build_routes(**parts)
+        handle = partial(self._handle, parts["runtime"].limits)
+        return {key: replace(route, handler=partial(handle, route)) for key, route in routes.items()}, *handlers
+
+    async def _handle(self, limits: ResourceLimits, route: Route, request: Any, context: RequestContext) -> Any:
+        async def run() -> Any:
+            result = route.handler(request, context)
+            return await result if hasattr(result, "__await__") else result
+
+        return await (self._observe(run(), limits) if context.principal.removeprefix("User:") in GRANTS else run())
+
+    @coroutine
+    def _observe(self, handler: Any, limits: ResourceLimits) -> Generator[Any, None, Any]:
+        while True:
+            tasks, usage = asyncio.all_tasks(), {limit: limit.used for limit in limits}
+            self._handler_thread = threading.get_ident()
+            try:
+                awaited = handler.send(None)
+            except StopIteration as stop:
+                self.effects["wait"] += isinstance(stop.value, DelayedOperation)
+                return stop.value
+            finally:
+                self._handler_thread = None
+                self.effects["task"] += len(asyncio.all_tasks() - tasks)
+                self.effects.update({limit.name: limit.used - used for limit, used in usage.items()})
+            self.effects["wait"] += awaited is not None  # None only ends a time slice
+            yield awaited
+
+    def count(self, action: Callable[[], object]) -> Counter[str]:
+        self.effects.clear()
+        action()
+        return +self.effects
+
+
+class Node:
+    """A broker with topics, groups, transactional ids and the ACLs of GRANTS."""
+
+    def __init__(self, broker: EmbeddedBroker, counter: EffectCounter) -> None:
+        self.broker, self.counter = broker, counter
+        with self.connect("admin") as admin:
+            self.topic_ids = {name: admin.create_topic(name, 2) for name in (TOPIC, OTHER, SCRATCH)}
+            for topic in (TOPIC, OTHER):
+                for partition in range(2):
+                    admin.append(topic, batches.from_values("v"), partition)
+            for group in (requests.CLASSIC_GROUP, requests.EMPTY_GROUP, OTHER):
+                commit(admin, group, TOPIC, 1)
+            eventually(lambda: admin.request("find_coordinator", 1, key=OTHER, key_type=1).error_code == 0)
+            values = {"transactional_id": requests.TRANSACTIONAL_ID, "transaction_timeout_ms": 60_000}
+            eventually(lambda: admin.request("init_producer_id", 1, **values).error_code == 0)
+            creations = [
+                {"resource_type": resource_type, "resource_name": name, "resource_pattern_type": PatternType.LITERAL}
+                | {"principal": f"User:{user}", "host": "*"}
+                | {"operation": operation, "permission_type": AclPermissionType.ALLOW}
+                for resource_type, name in ((ResourceType.TOPIC, TOPIC), (ResourceType.GROUP, requests.EMPTY_GROUP))
+                for user, operation in GRANTS.items()
+                if operation is not None
+            ]
+            assert not any(row.error_code for row in admin.request("create_acls", 3, creations=creations).results)
+        self._requests = requests.build_requests(self.topic_ids, str(broker.data_dir))
+        plain = self._requests[0]
+        data = [{"index": 9, "records": batches.from_values("v", base_sequence=0, **requests.UNKNOWN_PRODUCER)}]
+        topics = [topic | {"partition_data": data} for topic in plain.values["topic_data"]]
+        self._requests.append(plain._replace(title="idempotent", values=plain.values | {"topic_data": topics}))
+
+    def connect(self, user: str) -> RawClient:
+        host, port = self.broker.bootstrap_servers.rsplit(":", 1)
+        return sasl.connect((host, int(port)), user, PASSWORD)
+
+    def list_requests(self, route: Route) -> list[requests.Request]:
+        found = [request for request in self._requests if request.api == route.api_key.name.lower()]
+        assert found
+        return found
+
+    def count_effects(self, client: RawClient, request: requests.Request, version: int) -> Counter[str]:
+        values = requests.prune(wire.request_schema(request.api, version), request.values)
+        return self.counter.count(lambda: client.request(request.api, version, **values))
+
+
+@pytest.fixture(scope="module", params=["single", "cluster"])
+def node(request: pytest.FixtureRequest) -> Iterator[Node]:
+    with ExitStack() as stack:
+        counter, properties = EffectCounter(stack.enter_context(pytest.MonkeyPatch.context())), PROPERTIES
+        if request.param == "cluster":
+            properties = properties | {
+                "odradek.cluster.session.timeout.ms": "30000",
+                "controlled.shutdown.enable": "false",
+            }
+            properties = request.getfixturevalue("module_cluster_factory")(properties, size=0).properties
+        node = Node(stack.enter_context(EmbeddedBroker(properties | {"node.id": "1"}, in_process=True)), counter)
+        if request.param == "cluster":
+            stack.enter_context(EmbeddedBroker(properties | {"node.id": "2"}, in_process=True))
+            with node.connect("admin") as admin:
+                eventually(lambda: len(admin.metadata([]).brokers) == 2)
+        yield node
+
+
+def test_denied_request_has_no_effect(node: Node) -> None:
+    with node.connect("nobody") as client:
+        found = {
+            (request.api, request.title, version): effects
+            for route in ROUTES.values()
+            if route.permissions
+            for request in node.list_requests(route)
+            for version in (route.min_accepted_version, route.max_version)
+            if version in request.versions and (effects := node.count_effects(client, request, version))
+        }
+    assert found == {}
+
+
+def remove_denied_topics(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: remove_denied_topics(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [
+            remove_denied_topics(row)
+            for row in value
+            if not isinstance(row, dict) or row.get("name") not in (MISSING, OTHER)
+        ]
+    return value
+
+
+def test_denied_topics_add_no_work_to_an_allowed_request(node: Node) -> None:
+    """The oldest versions name topics. An unknown id needs a refresh, because it may belong to an allowed one."""
+    counted = {name for names in COUNTED_METHODS.values() for name in names}
+    with node.connect("owner") as client:
+        for route in filter(lambda route: route.permissions, ROUTES.values()):
+            for request in node.list_requests(route):
+                reduced = request._replace(values=remove_denied_topics(request.values))
+                if reduced != request and (version := route.min_accepted_version) in request.versions:
+                    added = node.count_effects(client, request, version) - node.count_effects(client, reduced, version)
+                    assert not counted & added.keys(), request[:2]
+
+
+def test_denied_transactional_id_prevents_the_wait_for_an_allowed_partition(node: Node) -> None:
+    batch = batches.from_values("v", attributes=batches.TRANSACTIONAL, base_sequence=0, **requests.UNKNOWN_PRODUCER)
+    with node.connect("owner") as client:
+        assert not node.counter.count(lambda: client.produce(TOPIC, batch, 9, transactional_id=OTHER))
+
+
+def test_allowed_listing_refreshes_the_metadata(node: Node) -> None:
+    with node.connect("owner") as client:
+        assert node.counter.count(lambda: client.metadata(None))["refresh"] == 1
