@@ -398,6 +398,7 @@ class BrokerConfig(NamedTuple):
     """(logger name, uppercase level) pairs applied at startup."""
     is_console_enabled: bool = key("odradek.http.status.page")
     http_data_access: str = key("odradek.http.data.access")
+    http_path_prefix: str = key("odradek.http.path.prefix")
     http_allowed_hosts: tuple[str, ...] = key("odradek.http.allowed.hosts")
     shutdown_timeout_ms: int = key("odradek.shutdown.timeout.ms")
     initial_topics: str = key("odradek.create.topics")

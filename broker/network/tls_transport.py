@@ -11,7 +11,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Any
 
@@ -114,7 +114,7 @@ class TlsTransport:
         self._connection = connection
         self._handshake = tasks.spawn("handshake", self._run_handshake(connection))
 
-    async def handshake(self, listener: TlsListener, first_steps: asyncio.Semaphore) -> bytes | None:
+    async def handshake(self, listener: TlsListener, first_steps: AbstractAsyncContextManager[None]) -> bytes | None:
         """Run the handshake in the caller's task. Unless it succeeds, close the socket and not the transport.
 
         Args:
@@ -174,7 +174,10 @@ class TlsTransport:
         vars(self).pop("_ssl", None)
 
     async def _negotiate(
-        self, get_listener: Callable[[], TlsListener], deadline: asyncio.Timeout, first_steps: asyncio.Semaphore
+        self,
+        get_listener: Callable[[], TlsListener],
+        deadline: asyncio.Timeout,
+        first_steps: AbstractAsyncContextManager[None],
     ) -> TlsListener:
         """Complete the handshake, and return the listener's settings that it has used."""
         acceptor = self._acceptor

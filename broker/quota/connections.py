@@ -112,7 +112,7 @@ class ConnectionRateQuotas:
             self.throttled_ms[listener, "listener"] += delay_ms
         return delay_ms
 
-    def record_ip_connection(self, listener: str, host: str) -> int:
+    def record_ip_connection(self, listener: str, host: str, *, is_in_listener_rates: bool = True) -> int:
         """Record a connection against its IP quota.
 
         A connection that exceeds the quota is subtracted again from the IP, listener and broker-wide rates.
@@ -120,6 +120,7 @@ class ConnectionRateQuotas:
         Args:
             listener: Name of the accepting listener.
             host: The client's IP address.
+            is_in_listener_rates: Whether `record_listener_connection` was called for this connection.
 
         Returns:
             Milliseconds to wait before closing the connection, or 0 to admit it.
@@ -141,7 +142,7 @@ class ConnectionRateQuotas:
         if throttle_ms:
             rate.record(-1, now_ms)
             for name in self._get_rate_keys(listener):
-                if name in self._listener_rates:
+                if is_in_listener_rates and name in self._listener_rates:
                     self._listener_rates[name].record(-1, now_ms)
             self.throttled_ms[listener, "ip"] += throttle_ms
         return throttle_ms

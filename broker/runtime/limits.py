@@ -85,6 +85,13 @@ class ResourceLimits:
         self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
         self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
+        self.http_connections = fixed("http.connections", 64)
+        self.http_handshakes = fixed("http.handshakes", 1)  # first steps, which compute a signature
+        self.http_bodies = fixed("http.body.bytes", 16 * 1024 * 1024)
+        # A connection that holds one of these slots cannot be evicted, so their sum must be below http.connections.
+        self.http_logins = fixed("http.logins", 10)
+        self.http_scrapes = fixed("http.scrapes", 6)
+        self.http_console_requests = fixed("http.console.requests", 16)
         self.measured = (
             self.groups,
             self.members,

@@ -9,13 +9,15 @@ import asyncio
 import base64
 import socket
 import ssl
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from odradek.broker.monitoring.security import BASIC, BEARER, CERTIFICATE, BrokerSecurity
 from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.transport import PlaintextTransport, Transport
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
@@ -25,10 +27,6 @@ from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.network.tls_transport import TlsAcceptor
-
-MAX_PENDING_LOGINS = 24
-"""Logins that are being checked or delayed. It is below the server's connection limit, to leave room for probes."""
-MAX_PENDING_LOGINS_PER_HOST = 8
 
 _TLS_HANDSHAKE_RECORD = b"\x16"
 
@@ -40,6 +38,8 @@ class HttpAccessControl:
         config: The HTTP security settings.
         security: The broker's users, certificates, authorizer and audit log.
         is_loaded: Returns whether the credentials and ACLs have been loaded.
+        limits: Has the limit on handshakes.
+        rate_quotas: Each login counts against the broker-wide connection rate.
         tls_acceptor: None if no listener uses TLS.
     """
 
@@ -49,25 +49,31 @@ class HttpAccessControl:
         config: HttpSecurityConfig,
         security: BrokerSecurity,
         is_loaded: Callable[[], bool],
+        limits: ResourceLimits,
+        rate_quotas: ConnectionRateQuotas,
         tls_acceptor: TlsAcceptor | None = None,
     ) -> None:
         self._tls_acceptor = tls_acceptor
-        self._first_handshake_steps = asyncio.Semaphore(1)
+        self._first_handshake_steps = FairSemaphore(limits.http_handshakes)
         self._config = config
         self._security = security
         self._audit = security.audit
         self._is_loaded = is_loaded
-        self._pending_logins: Counter[str] = Counter()  # by host
-        self._password_lock = asyncio.Lock()  # PBKDF2 may use one thread of the pool that also serves Kafka requests
+        self._rate_quotas = rate_quotas
+        # Orders the holders of `http.logins`. PBKDF2 may use one thread of the pool that also serves Kafka requests.
+        self._login_turns = FairSemaphore(ResourceLimit(maximum=1))
 
-    async def open_transport(self, sock: socket.socket, host: str) -> tuple[Transport, HttpPeer]:
+    async def open_transport(self, sock: socket.socket, peer: HttpPeer) -> tuple[Transport, HttpPeer]:
         """See `HttpGate`. TLS is unavailable until its stores are loaded."""
-        acceptor, listener = self._tls_acceptor, self._security.get_https_listener()
+        acceptor, listener, host = self._tls_acceptor, self._security.get_https_listener(), peer.host
         if acceptor is None or listener is None or await _peek(sock) != _TLS_HANDSHAKE_RECORD:
-            return PlaintextTransport(sock), HttpPeer(host)
-        transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()))  # bounded by MAX_CONNECTIONS
+            return PlaintextTransport(sock), peer
+        if peer.throttle_ms:
+            await asyncio.sleep(peer.throttle_ms / 1000)
+            raise ConnectionRefusedError("the address has exceeded its connection rate quota")
+        transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()))  # bounded by http.connections
         try:
-            certificate = await transport.handshake(listener, self._first_handshake_steps)
+            certificate = await transport.handshake(listener, self._first_handshake_steps.hold(host))
         except ssl.SSLCertVerificationError as error:  # other errors, such as a disconnect, are not login attempts
             self._audit.record_failed_login(
                 listener=HTTP_LISTENER_NAME, mechanism=CERTIFICATE, host=host, reason=error.verify_message
@@ -79,7 +85,7 @@ class HttpAccessControl:
         """Return the user who sent a request.
 
         Args:
-            path: The request's path.
+            path: The path of the request's route.
             authorization: The Authorization header, or an empty string.
             peer: The client's connection.
 
@@ -120,21 +126,18 @@ class HttpAccessControl:
             mechanism = scheme.upper()
             if mechanism not in (BASIC, BEARER):
                 raise HttpError("401 Unauthorized", "login required")
-        pending = self._pending_logins
-        if pending.total() >= MAX_PENDING_LOGINS or pending[peer.host] >= MAX_PENDING_LOGINS_PER_HOST:
-            raise HttpError("429 Too Many Requests", "too many logins are in progress")
-        pending[peer.host] += 1
-        try:
-            return await self._verify_and_audit(mechanism, value.strip(), peer)
-        finally:
-            pending -= Counter({peer.host: 1})  # also removes a count of 0
+        if self._rate_quotas.is_active:
+            # A Kafka listener stops accepting instead, but here that would also delay the probes.
+            async with self._login_turns.hold(peer.host):
+                await asyncio.sleep(self._rate_quotas.record_listener_connection(HTTP_LISTENER_NAME) / 1000)
+        return await self._verify_and_audit(mechanism, value.strip(), peer)
 
     async def _verify_and_audit(self, mechanism: str, value: str, peer: HttpPeer) -> str:
         user = ""
         try:
             if mechanism == BASIC:
                 user, password = _parse_basic(value)
-                async with self._password_lock:
+                async with self._login_turns.hold(peer.host):
                     principal = await self._try_each_listener(lambda each: each.verify_password(user, password))
             elif mechanism == BEARER:
                 if value.endswith("."):  # a listener that accepts these may be less exposed than this server

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from odradek.broker.web.server import HttpRequest, HttpResponse, HttpRoutes, text_response
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.web.server import HttpRequest, HttpResponse, HttpRoute, text_response
+from odradek.storage.limits import ResourceLimit
 
 ReadinessCheck = Callable[[], str]
 """Returns the reason the broker is not ready, or an empty string if it is ready."""
@@ -18,17 +20,18 @@ NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 
 def metrics_and_health_routes(
-    scrape: ScrapeHandler, not_ready_reason: ReadinessCheck, find_problems: Callable[[], list[str]] = list
-) -> HttpRoutes:
+    scrape: ScrapeHandler,
+    scrape_limit: ResourceLimit,
+    not_ready_reason: ReadinessCheck,
+    find_problems: Callable[[], list[str]] = list,
+) -> list[HttpRoute]:
     """Build the routes that are served even when the console is disabled.
 
     Args:
         scrape: Produces the `/metrics` response.
+        scrape_limit: The number of concurrent scrapes.
         not_ready_reason: Decides whether `/readyz` returns 200 or 503.
         find_problems: Returns sentences for `/healthz`, which still returns 200 because a restart would not help.
-
-    Returns:
-        The handlers by path.
     """
 
     async def metrics(request: HttpRequest) -> HttpResponse:
@@ -43,4 +46,8 @@ def metrics_and_health_routes(
         reason = not_ready_reason()
         return text_response(f"not ready: {reason}", "503 Service Unavailable") if reason else text_response("ready")
 
-    return {METRICS_PATH: metrics, "/healthz": healthz, "/readyz": readyz}
+    return [
+        HttpRoute(METRICS_PATH, metrics, FairSemaphore(scrape_limit)),
+        HttpRoute("/healthz", healthz, None),
+        HttpRoute("/readyz", readyz, None),
+    ]

@@ -18,7 +18,7 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.web.console import lazy
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
-from odradek.broker.web.server import HttpGate, HttpServer
+from odradek.broker.web.server import HttpGate, HttpServer, ServeConnection
 
 CONSOLE_PEERS_MODULE = "odradek.broker.web.console.peers"
 
@@ -31,6 +31,9 @@ class MonitoringServer:
         scheduler: Runs the console's periodic traffic sampling.
         gc_guard: Defers garbage collection during a scrape or console request.
         gate: Provides TLS and logins; None if the broker uses no security feature.
+
+    Attributes:
+        routes: The route table of the HTTP port.
     """
 
     def __init__(
@@ -48,13 +51,31 @@ class MonitoringServer:
             components.clock.monotonic_ns,
             components.stats.scrapes,
         )
-        routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
+        limits = components.stats.limits
+        self.routes = metrics_and_health_routes(
+            self._scrape, limits.http_scrapes, self._describe_readiness, self._describe_problems
+        )
         self._console = lazy.LazyConsolePages(components, run_in_executor, gc_guard)
         if self._is_console_enabled:
-            routes = {**self._console.routes(), **routes}
-        hint = lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT
-        self._server = HttpServer(routes, hint, gate, form_routes=lazy.FORM_PATHS)
+            self.routes += self._console.routes()
+        self._server = HttpServer(
+            partial(self._load_application, gate),
+            limits=limits,
+            response_memory=components.socket_server.response_memory,
+            rate_quotas=components.connection_quotas,
+        )
         self.port: int | None = None  # the bound port, set by open()
+
+    def _load_application(self, gate: HttpGate | None) -> ServeConnection:
+        from odradek.broker.web.application import HttpApplication
+
+        return HttpApplication(
+            self.routes,
+            limits=self._components.stats.limits,
+            not_found_hint=lazy.NOT_FOUND_HINT if self._is_console_enabled else NOT_FOUND_HINT,
+            gate=gate,
+            path_prefix=self._components.config.http_path_prefix,
+        ).serve
 
     async def open(self) -> None:
         """Start listening, unless odradek.http.listener is disabled.
@@ -70,7 +91,7 @@ class MonitoringServer:
         try:
             self.port = await self._server.open(host, port)
         except OSError as error:
-            # Use strerror because asyncio's message for a port in use repeats the address.
+            # Use strerror because the message for a port in use repeats the address.
             code = error.errno or 0
             reason = os.strerror(code) if code > 0 else error.strerror or str(error)
             raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error

@@ -85,6 +85,7 @@ def _is_local(request: HttpRequest, host: str) -> bool:
     origin = request.headers.get("Origin")
     return (
         request.is_loopback_listener
+        and not request.path_prefix
         and _is_localhost(host)
         and (origin is None or _is_localhost(_parse_host_name(origin)))
         and not any(name in request.headers for name in PROXY_HEADERS)
@@ -102,5 +103,8 @@ def _is_same_origin(request: HttpRequest) -> bool:
     headers = request.headers
     if "Sec-Fetch-Site" in headers:
         return headers["Sec-Fetch-Site"] == "same-origin"
-    # Browsers send Sec-Fetch-Site only to HTTPS and localhost.
-    return "Host" in headers and headers.get("Origin") == f"{'https' if request.is_tls else 'http'}://{headers['Host']}"
+    # Browsers send Sec-Fetch-Site only to HTTPS and localhost. Another site cannot add the headers of a proxy, because
+    # that needs a CORS preflight request, which always fails.
+    scheme = headers.get("X-Forwarded-Proto", "https" if request.is_tls else "http").partition(",")[0]
+    hosts = [headers[name].partition(",")[0] for name in ("Host", "X-Forwarded-Host") if name in headers]
+    return headers.get("Origin") in [f"{scheme}://{host}" for host in hosts]

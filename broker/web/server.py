@@ -1,27 +1,32 @@
-"""The monitoring HTTP server: routing, response headers and resource limits. Tornado implements the protocol.
+"""The HTTP port: requests, responses and routes, and the server that divides its connections among tenants.
 
-Each connection serves one request. When MAX_CONNECTIONS or MAX_UNSENT_BYTES is reached, the server
-disconnects the client that has kept it waiting longest, so that slow clients cannot block health probes.
-
-With TLS enabled, the port still accepts plain HTTP, and the gate decides which requests are served without TLS.
+Each connection serves one request. This module does not import Tornado; `application` implements the protocol with it.
+See docs/design/adr/0027-http-security.md.
 """
 
 from __future__ import annotations
 
 import asyncio
-import importlib
+import errno
 import logging
+import re
 import socket
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from ipaddress import IPv6Address, ip_address
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
-from odradek.broker.network.transport import PlaintextTransport, Transport
+from odradek.broker.network.memory import Holders, ResponseMemory
+from odradek.broker.network.socket_server import ACCEPT_PAUSE_MS
+from odradek.broker.network.transport import Transport
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import (
     ANONYMOUS_PRINCIPAL,
     CLUSTER_DESCRIBE,
@@ -32,21 +37,18 @@ from odradek.broker.security.acl import (
     Permission,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.listeners import WILDCARD_HOSTS
+from odradek.config.views import HTTP_LISTENER_NAME
+from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
-MAX_CONNECTIONS = 64
-MAX_HEADER_BYTES = 16 * 1024
-MAX_BODY_BYTES = 1024 * 1024
-MAX_TARGET_LENGTH = 2048
-MAX_UNSENT_BYTES = 64 * 1024 * 1024
-"""Maximum total size of the responses buffered for slow clients. A single response may exceed it."""
+MAX_ACCEPTS_PER_ITERATION = 16
 HEADER_TIMEOUT_S = 5.0
-"""Time in which a client must send its request, including any body."""
-SEND_TIMEOUT_S = 10.0
-ALLOWED_METHODS = ("GET", "HEAD")
+SLOT_TIMEOUT_S = 10.0
+READ_METHODS = ("GET", "HEAD")
+TOO_MANY_REQUESTS = "429 Too Many Requests"
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
-LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
 DENY_ALL_POLICY = "default-src 'none'; frame-ancestors 'none'"
 
 
@@ -56,6 +58,8 @@ class HttpPeer(NamedTuple):
     host: str
     is_tls: bool = False
     certificate: bytes | None = None
+    throttle_ms: int = 0
+    """If not 0, the address has exceeded its connection rate quota, and is rejected after this delay."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,11 @@ class HttpUser:
     authorizer: StandardAuthorizer | None = None
     has_data_access: bool = False
     """Whether the console offers record contents and actions, subject to ACLs. See `policy.admit`."""
+
+    @property
+    def tenant(self) -> str:
+        """See `RequestContext.tenant`."""
+        return self.host if self.principal == ANONYMOUS_PRINCIPAL else self.principal
 
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.
@@ -113,6 +122,16 @@ class HttpRequest(NamedTuple):
     body: bytes = b""
     is_tls: bool = False
     is_loopback_listener: bool = False
+    route: str = ""
+    """The `HttpRoute.path` that has matched the end of `path`."""
+    path_prefix: str = ""
+    """The value of odradek.http.path.prefix."""
+
+    @property
+    def path_arguments(self) -> list[str]:
+        """The percent-encoded segment for each "*" in the route."""
+        parts = self.route.split("/")
+        return [self.path.split("/")[index - len(parts)] for index, part in enumerate(parts) if part == "*"]
 
 
 class HttpResponse(NamedTuple):
@@ -139,20 +158,37 @@ class HttpError(Exception):
         self.status = status
 
 
-HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
+class HttpRoute(NamedTuple):
+    """A row of the route table. On a secured broker, every route except the probes needs a login.
 
-HttpRoutes = Mapping[str, HttpHandler]
-"""Handlers by path. A top-level path with a trailing slash, such as "/topics/", also matches the paths below it."""
+    Attributes:
+        path: The path, in which "*" stands for one segment.
+        handler: Produces the response, or raises HttpError.
+        slots: Limits the concurrent calls of the handler. None only for a handler that never waits.
+        methods: The allowed methods.
+        admit: Runs after the login and before the body is read. Returns the request to handle, or raises HttpError.
+    """
+
+    path: str
+    handler: Callable[[HttpRequest], Awaitable[HttpResponse]]
+    slots: FairSemaphore | None
+    methods: tuple[str, ...] = READ_METHODS
+    admit: Callable[[HttpRequest], HttpRequest] | None = None
+
+    @property
+    def pattern(self) -> str:
+        """The path as a regular expression. The slash of the root is optional, because it can follow a prefix."""
+        return "/?" if self.path == "/" else re.escape(self.path).replace(r"\*", "[^/]*")
 
 
 class HttpGate(Protocol):
     """Secures a server. It sees every request before a handler does."""
 
-    async def open_transport(self, sock: socket.socket, host: str) -> tuple[Transport, HttpPeer]:
+    async def open_transport(self, sock: socket.socket, peer: HttpPeer) -> tuple[Transport, HttpPeer]:
         """Complete the TLS handshake of a new connection, if its client begins one, or raise OSError."""
 
     async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
-        """Return the user who sent a request with this path and Authorization header, or raise HttpError."""
+        """Return the user who sent a request with this route path and Authorization header, or raise HttpError."""
 
 
 def text_response(body: str, status: str = "200 OK") -> HttpResponse:
@@ -177,44 +213,127 @@ def is_loopback(host: str) -> bool:
     return (address.ipv4_mapped or address).is_loopback if isinstance(address, IPv6Address) else address.is_loopback
 
 
-class _WaitingConnection(NamedTuple):
-    """A connection on which the server is waiting for the client to send its request or read the response."""
+class HttpConnection:
+    """An accepted socket and what it holds of the shared limits.
 
-    timer: asyncio.TimerHandle
-    unsent_bytes: int
+    Attributes:
+        tenant: The client's address, and after a login its principal.
+        is_busy: Whether it holds a slot. Otherwise it waits for its client or in a queue, and can be evicted.
+        handler_task: The task that is running the login or the route's handler, if any.
+    """
+
+    def __init__(self, server: HttpServer, sock: socket.socket, peer: HttpPeer) -> None:
+        self.server = server
+        self.socket = sock
+        self.peer = peer
+        self.tenant = peer.host
+        self.is_busy = False
+        self.handler_task: asyncio.Task[object] | None = None
+        self._task: asyncio.Task[None] | None = None  # None once the connection is closed
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, task: asyncio.Task[None]) -> None:
+        """Tie the connection's lifetime to the task that serves it."""
+        self._task = task
+        # Clean up in callbacks: a `finally` clause would not run if the task is cancelled before it starts.
+        task.add_done_callback(lambda _: self.close())
+        task.add_done_callback(lambda _: self.socket.close())
+        self.set_tenant(self.tenant)
+        self.set_timeout(HEADER_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Disconnect the client."""
+        if self._task is not None:
+            self.set_timeout(None)
+            self.set_unsent_bytes(0)
+            self.server.connections.remove(self)
+            self._task.cancel()
+            self._task = None
+
+    def set_tenant(self, tenant: str) -> None:
+        """Charge the connection to a tenant."""
+        if self._task is not None:
+            self.tenant = tenant
+            self.server.connections.update(self, 1, tenant)
+
+    def set_unsent_bytes(self, size: int) -> None:
+        """Count a response against the broker's response memory limit."""
+        if self._task is not None:
+            self.server.response_memory.update(self, size, self.tenant)
+
+    def set_timeout(self, timeout_s: float | None) -> None:
+        """Replace the time after which the client is disconnected. None means never."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if timeout_s is not None and self._task is not None:
+            self._timer = asyncio.get_running_loop().call_later(timeout_s, self.close)
+
+    def hold_turn(self) -> AbstractAsyncContextManager[None]:
+        """Wait until no other connection is working. A turn must last into the next event loop iteration."""
+        return self.server.turns.hold(self.tenant)
+
+    @asynccontextmanager
+    async def hold_slot(self, slots: FairSemaphore) -> AsyncIterator[None]:
+        """Cancel the client's timeout, and hold a slot. Raises HttpError (429) if none becomes free in time."""
+        tenant = self.tenant
+        self.set_timeout(None)
+        try:
+            async with timeout(SLOT_TIMEOUT_S):
+                await slots.acquire(tenant)
+        except TimeoutError:
+            slots.limit.record_hit(tenant)
+            raise HttpError(TOO_MANY_REQUESTS, f"too many requests are in progress ({slots.limit})") from None
+        self.is_busy = True
+        try:
+            yield
+        finally:
+            self.is_busy = False
+            slots.release(tenant)
+
+
+ServeConnection = Callable[[HttpConnection], Awaitable[None]]
 
 
 class HttpServer:
-    """Serves HTTP on the running event loop.
+    """Accepts connections on the running event loop.
 
     Args:
-        routes: The handlers by path.
-        not_found_hint: Body of the 404 response.
-        gate: Provides TLS and authentication. Without it, every client may do everything.
-        form_routes: The keys of `routes` that also accept POST.
+        load_application: Imports the protocol's implementation. It runs in a thread when the first client connects.
+        limits: Has the limit on connections.
+        response_memory: Shared with the Kafka ports.
+        rate_quotas: Shared with the Kafka ports.
+
+    Attributes:
+        turns: Lets one connection at a time read, parse or write, so that the work in an event loop iteration does not
+            depend on the number of connections.
     """
 
     def __init__(
-        self, routes: HttpRoutes, not_found_hint: str, gate: HttpGate | None = None, form_routes: Collection[str] = ()
+        self,
+        load_application: Callable[[], ServeConnection],
+        *,
+        limits: ResourceLimits,
+        response_memory: ResponseMemory,
+        rate_quotas: ConnectionRateQuotas,
     ) -> None:
-        self._form_routes = form_routes
-        self._is_loopback = False
-        self._gate = gate
-        self._routes = routes
-        self._not_found_hint = not_found_hint
-        self._listener: asyncio.Server | None = None
-        self._import_lock = asyncio.Lock()
-        self._is_tornado_imported = False
+        self.is_loopback = False
+        self.connections: Holders[HttpConnection] = Holders(limits.http_connections)
+        self.response_memory = response_memory
+        self.turns = FairSemaphore(ResourceLimit(maximum=1))
+        self._rate_quotas = rate_quotas
+        self._load_application = load_application
+        self._serve_connection: ServeConnection | None = None
+        self._loading: asyncio.Task[None] | None = None
         self._has_logged_import_error = False
+        self._listeners: list[socket.socket] = []
         self._tasks = TaskOwner("http")
-        self._connection_tasks: dict[socket.socket, asyncio.Task[None]] = {}
-        self._waiting_connections: dict[socket.socket, _WaitingConnection] = {}  # oldest first
 
     async def open(self, host: str, port: int) -> int:
         """Start listening.
 
         Args:
-            host: Address or host name to bind.
+            host: Address or host name to bind. As on the Kafka ports, a wildcard address accepts IPv4 and IPv6.
             port: Port to bind, or 0 for any free port.
 
         Returns:
@@ -223,158 +342,75 @@ class HttpServer:
         Raises:
             OSError: The address cannot be bound.
         """
-        self._listener = await asyncio.get_running_loop().create_server(partial(_Acceptor, self._accept), host, port)
-        self._is_loopback = all(is_loopback(sock.getsockname()[0]) for sock in self._listener.sockets)
-        return int(self._listener.sockets[0].getsockname()[1])
+        is_dual_stack = host in WILDCARD_HOSTS and socket.has_dualstack_ipv6()
+        host = "::" if is_dual_stack else host or "0.0.0.0"
+        addresses = set(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))  # noqa: TID251 - HTTP is not simulated
+        for family, *_, address in sorted(addresses):  # IPv4 first
+            try:
+                sock = socket.create_server(address, family=family, backlog=512, dualstack_ipv6=is_dual_stack)  # noqa: TID251
+            except OSError as error:
+                if self._listeners and error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
+                    continue  # the name also has an IPv6 address, but IPv6 is disabled
+                await self.close()
+                raise
+            sock.setblocking(False)
+            self._listeners.append(sock)
+            self._resume_accepting(sock)
+        self.is_loopback = all(is_loopback(sock.getsockname()[0]) for sock in self._listeners)
+        return int(self._listeners[0].getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening and disconnect all clients."""
-        listener, self._listener = self._listener, None
-        if listener is not None:
-            listener.close()
-            await self._tasks.close()
-            await listener.wait_closed()
+        while self._listeners:
+            with self._listeners.pop() as sock:
+                asyncio.get_running_loop().remove_reader(sock)
+        await self._tasks.close()
 
-    def _accept(self, sock: socket.socket, host: str) -> None:
-        if len(self._connection_tasks) >= MAX_CONNECTIONS and self._waiting_connections:
-            self._disconnect(next(iter(self._waiting_connections)))
-        if len(self._connection_tasks) >= MAX_CONNECTIONS or self._listener is None:
-            sock.close()
-            return
-        task = self._connection_tasks[sock] = self._tasks.spawn("request", self._serve(sock, host))
-        # Clean up in callbacks: a `finally` clause in _serve() would not run if the task is cancelled before it starts.
-        task.add_done_callback(lambda _: self._disconnect(sock))
-        task.add_done_callback(lambda _: sock.close())
-        self._start_client_timeout(sock, HEADER_TIMEOUT_S)
+    def _resume_accepting(self, listener: socket.socket) -> None:
+        if listener in self._listeners:
+            asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
-    def _disconnect(self, sock: socket.socket) -> None:
-        self._cancel_client_timeout(sock)
-        if task := self._connection_tasks.pop(sock, None):
-            task.cancel()
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(MAX_ACCEPTS_PER_ITERATION):
+            try:
+                sock, address = listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError:  # out of file descriptors
+                asyncio.get_running_loop().remove_reader(listener)
+                asyncio.get_running_loop().call_later(ACCEPT_PAUSE_MS / 1000, self._resume_accepting, listener)
+                return
+            if address is None:  # on macOS, the client reset the connection while it was in the backlog
+                sock.close()
+            else:
+                self._admit(sock, address[0].removeprefix("::ffff:") if "." in address[0] else address[0])
 
-    def _start_client_timeout(self, sock: socket.socket, timeout_s: float, unsent_bytes: int = 0) -> None:
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._disconnect, sock)
-        self._waiting_connections[sock] = _WaitingConnection(timer, unsent_bytes)
+    def _admit(self, sock: socket.socket, host: str) -> None:
+        """Serve a socket. Above the limit, close the heaviest tenant's oldest connection that is not busy."""
+        sock.setblocking(False)
+        throttle_ms = self._rate_quotas.record_ip_connection(HTTP_LISTENER_NAME, host, is_in_listener_rates=False)
+        connection = HttpConnection(self, sock, HttpPeer(host, throttle_ms=throttle_ms))
+        connection.start(self._tasks.spawn("request", self._serve(connection)))
+        limit = self.connections.limit
+        if limit.used > limit.maximum:
+            idle = [each for each in self.connections.tenants if not each.is_busy]  # includes the new one
+            heaviest = min(dict.fromkeys(each.tenant for each in idle), key=limit.available)
+            limit.record_hit(heaviest)
+            next(each for each in idle if each.tenant == heaviest).close()
 
-    def _cancel_client_timeout(self, sock: socket.socket) -> None:
-        if waiting := self._waiting_connections.pop(sock, None):
-            waiting.timer.cancel()
+    async def _serve(self, connection: HttpConnection) -> None:
+        if self._serve_connection is None:
+            if self._loading is None or self._loading.done():
+                self._loading = self._tasks.spawn("import", self._load())
+            await asyncio.wait([self._loading])
+        if self._serve_connection is not None:
+            with suppress(OSError):  # the client disconnected, or its TLS handshake failed
+                await self._serve_connection(connection)
 
-    def _disconnect_slow_readers(self, needed_bytes: int) -> None:
-        """Disconnect clients with unsent responses, oldest first, until `needed_bytes` more fit in MAX_UNSENT_BYTES."""
-        excess_bytes = (
-            needed_bytes
-            + sum(waiting.unsent_bytes for waiting in self._waiting_connections.values())
-            - MAX_UNSENT_BYTES
-        )
-        for sock, waiting in list(self._waiting_connections.items()):
-            if waiting.unsent_bytes and excess_bytes > 0:
-                self._disconnect(sock)
-                excess_bytes -= waiting.unsent_bytes
-
-    async def _serve(self, sock: socket.socket, host: str) -> None:
-        async with self._import_lock:
-            if not self._is_tornado_imported:
-                try:
-                    await asyncio.to_thread(importlib.import_module, "odradek.broker.web.connection")  # noqa: TID251 - HTTP is not simulated
-                except (OSError, ImportError) as error:  # out of file descriptors, for example; the next client retries
-                    if not self._has_logged_import_error:
-                        self._has_logged_import_error = True
-                        logger.error("loading the http server failed reason=%s", error)
-                    return
-                self._is_tornado_imported = True
-        from odradek.broker.web.connection import serve_request
-
-        transport: Transport = PlaintextTransport(sock)
-        peer = HttpPeer(host)
-        with suppress(OSError):  # the client disconnected, or its TLS handshake failed
-            if self._gate is not None:
-                transport, peer = await self._gate.open_transport(sock, host)
-            respond, connections = partial(self._respond, sock, peer), self._connection_tasks
-            await serve_request(transport, respond, MAX_HEADER_BYTES, MAX_BODY_BYTES, lambda: len(connections))
-
-    async def _respond(
-        self,
-        sock: socket.socket,
-        peer: HttpPeer,
-        method: str,
-        target: str,
-        headers: Mapping[str, str],
-        request_body: bytes | None,
-    ) -> tuple[str, dict[str, str], bytes]:
-        self._cancel_client_timeout(sock)
+    async def _load(self) -> None:
         try:
-            response = await self._dispatch(peer, method, target, headers, request_body)
-        except HttpError as error:
-            response = text_response(str(error), error.status)
-        except Exception:
-            logger.exception("http request failed method=%s target=%r", method, target)
-            response = text_response("internal error; see the broker log", "500 Internal Server Error")
-        body = b"" if method == "HEAD" else response.body
-        self._disconnect_slow_readers(len(body))
-        self._start_client_timeout(sock, SEND_TIMEOUT_S, len(body))
-        return response.status, _build_headers(response), body
-
-    async def _dispatch(
-        self, peer: HttpPeer, method: str, target: str, headers: Mapping[str, str], body: bytes | None
-    ) -> HttpResponse:
-        if len(target) > MAX_TARGET_LENGTH:
-            raise HttpError("414 URI Too Long", f"the request target exceeds {MAX_TARGET_LENGTH} characters")
-        if target[:7].lower() == "http://":  # absolute form, RFC 9112 section 3.2.2
-            target = "/" + target[7:].partition("/")[2]
-        path, _, query = target.partition("?")
-        route = path if path in self._routes else path[: path.find("/", 1) + 1]
-        if method not in ALLOWED_METHODS and not (method == "POST" and route in self._form_routes):
-            raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
-        if body is None:
-            raise HttpError("413 Content Too Large", f"the form exceeds {MAX_BODY_BYTES} bytes")
-        handler = self._routes.get(route)
-        if handler is None:
-            raise HttpError("404 Not Found", self._not_found_hint)
-        user = HttpUser(host=peer.host)
-        if self._gate is not None:
-            user = await self._gate.admit(path, headers.get("Authorization", ""), peer)
-        return await handler(
-            HttpRequest(
-                path=path,
-                query=query,
-                accept=headers.get("Accept", ""),
-                accept_encoding=headers.get("Accept-Encoding", ""),
-                user=user,
-                method=method,
-                headers=headers,
-                body=body,
-                is_tls=peer.is_tls,
-                is_loopback_listener=self._is_loopback,
-            )
-        )
-
-
-class _Acceptor(asyncio.Protocol):
-    """Takes each accepted socket away from its asyncio transport, because Tornado does its own socket I/O."""
-
-    def __init__(self, on_accept: Callable[[socket.socket, str], None]) -> None:
-        self._on_accept = on_accept
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        address = transport.get_extra_info("peername")  # None if the client has already reset the connection
-        if address is not None:
-            with suppress(OSError):  # out of file descriptors
-                self._on_accept(transport.get_extra_info("socket").dup(), address[0])
-        transport.close()
-
-
-def _build_headers(response: HttpResponse) -> dict[str, str]:
-    return {
-        "Content-Type": response.content_type,
-        "Content-Length": str(len(response.body)),
-        **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
-        **({"Allow": ", ".join(ALLOWED_METHODS)} if response.status.startswith("405") else {}),
-        **({"WWW-Authenticate": LOGIN_CHALLENGE} if response.status.startswith("401") else {}),
-        **({"Location": response.location} if response.location else {}),
-        "Content-Security-Policy": response.content_security_policy,
-        "X-Content-Type-Options": "nosniff",
-        "Referrer-Policy": "same-origin",  # with no-referrer, browsers submit forms with "Origin: null"
-        "Cache-Control": "no-store",
-        "Connection": "close",
-    }
+            self._serve_connection = await asyncio.to_thread(self._load_application)  # noqa: TID251 - HTTP is not simulated
+        except (OSError, ImportError) as error:  # out of file descriptors, for example; the next client retries
+            if not self._has_logged_import_error:
+                self._has_logged_import_error = True
+                logger.error("loading the http server failed reason=%s", error)

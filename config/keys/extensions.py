@@ -366,6 +366,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "/metrics, /healthz and /readyz accept any name.",
     ),
     broker_key(
+        "odradek.http.path.prefix",
+        STRING,
+        "",
+        PatternValidator(r"(/[A-Za-z0-9_~-][A-Za-z0-9_~.:-]*)*", "a path such as /kafka, without a trailing slash"),
+        LOW,
+        "The path under which a reverse proxy serves the console. It is added to links and redirects. Requests are "
+        "served with and without it, so the proxy may remove it.",
+    ),
+    broker_key(
         "odradek.http.ssl.enable",
         BOOLEAN,
         False,

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 
 from tqdm import tqdm
 
-from tests.fuzz import live
+from tests.fuzz import live, web
 from tests.fuzz.decoders import TARGETS
 from tests.support.broker import ROOT
 
@@ -66,21 +66,23 @@ def fuzz_decoder(name: str, total_inputs: int, seed: int) -> str:
 
 
 def main() -> None:
-    names = [*TARGETS, "live"]
+    names = [*TARGETS, "live", "http"]
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--inputs", type=int, default=1_000_000, help="inputs, divided among all decoder targets")
     parser.add_argument("--requests", type=int, default=20_000, help="requests to a live broker")
+    parser.add_argument("--http-requests", type=int, default=10_000, help="requests to the HTTP port")
     parser.add_argument("--seed", type=int, default=random.randrange(1, 1 << 31), help="positive; default: random")
     parser.add_argument("--targets", nargs="+", choices=names, default=names)
     arguments = parser.parse_args()
-    if arguments.targets != ["live"] and find_spec("atheris") is None:
-        parser.error("atheris is not installed (see requirements-fuzz.lock); only --targets live is available")
+    if TARGETS.keys() & arguments.targets and find_spec("atheris") is None:
+        parser.error("atheris is not installed (see requirements-fuzz.lock); only live and http are available")
     logging.disable()
     print(f"seed {arguments.seed}", flush=True)
     for name in arguments.targets:
         started_s = sum(os.times()[:4])
-        if name == "live":
-            outcomes = live.run(OUTPUT / name, arguments.requests, arguments.seed)
+        if name not in TARGETS:
+            run, total = (live.run, arguments.requests) if name == "live" else (web.run, arguments.http_requests)
+            outcomes = run(OUTPUT / name, total, arguments.seed)
             summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common())
         else:
             summary = fuzz_decoder(name, arguments.inputs, arguments.seed)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -18,7 +20,9 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.security.audit import AuditLog
+from odradek.broker.web.console.lazy import LazyConsolePages
 from odradek.broker.web.console.pages import ConsolePages
+from odradek.broker.web.server import HttpRequest, HttpResponse
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.types import TopicPartition
@@ -103,6 +107,15 @@ class _FakeCoordinators:
         return self._host.image()
 
 
+class _RoutedPages(ConsolePages):
+    """Finds the route of a request that did not pass through the HTTP server."""
+
+    async def handle(self, request: HttpRequest) -> HttpResponse:
+        routes = LazyConsolePages(self._components, self._run_in_executor, nullcontext).routes()
+        (route,) = (each.path for each in routes if re.fullmatch(each.pattern, request.path))
+        return await super().handle(request._replace(route=route))
+
+
 class StatusHarness:
     """Components that a test modifies before requesting a page."""
 
@@ -160,7 +173,7 @@ class StatusHarness:
             clock=self.host.clock,
             started_ns=self.host.clock.monotonic_ns() - 90 * SECOND_NS,
         )
-        self.pages = ConsolePages(self.context, self._run_inline)
+        self.pages = _RoutedPages(self.context, self._run_inline)
 
     async def _run_inline(self, call: Any) -> Any:
         return call()

@@ -1,8 +1,34 @@
 """The console: reads broker state and renders it as HTML or JSON."""
 
+from enum import StrEnum
+
 ASSET_CONTENT_TYPES = {
     "/style.css": "text/css; charset=utf-8",
     "/live.js": "text/javascript; charset=utf-8",
     "/icon.svg": "image/svg+xml",
 }
 """The files in `assets/`, by path."""
+
+
+class PagePath(StrEnum):
+    """The routes of the read-only pages. "*" stands for a topic name or group id."""
+
+    OVERVIEW = "/"
+    STATUS = "/status.json"
+    TOPICS = "/topics"
+    TOPIC = "/topics/*"
+    RETENTION = "/topics/*/retention"
+    RECORDS = "/topics/*/records"
+    RECORD = "/topics/*/record"
+    GROUPS = "/groups"
+    GROUP = "/groups/*"
+
+
+class FormPath(StrEnum):
+    """The routes of the pages that also accept POST."""
+
+    NEW_TOPIC = "/new-topic"
+    DELETE_TOPIC = "/topics/*/delete"
+    PRODUCE = "/topics/*/produce"
+    SETTINGS = "/topics/*/settings"
+    RESET_OFFSETS = "/groups/*/reset-offsets"

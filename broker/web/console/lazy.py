@@ -7,19 +7,15 @@ from typing import TYPE_CHECKING
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.web import policy
-from odradek.broker.web.console import ASSET_CONTENT_TYPES
-from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, HttpRoutes
+from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
+from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute
 
 if TYPE_CHECKING:
     from odradek.broker.web.console.pages import ConsolePages
 
-FORM_PATHS = ("/new-topic", "/topics/", "/groups/")
-PATHS = ("/", "/status.json", "/topics", "/groups", *FORM_PATHS, *ASSET_CONTENT_TYPES)
-"""The top-level paths. The table in `pages.py` maps them and the paths below them to pages."""
-MAX_CONCURRENT_REQUESTS = 32
-"""Half of the server's connections, which leaves room for probes and scrapes."""
 NOT_FOUND_HINT = "try /, /metrics, /healthz or /readyz"
 
 
@@ -37,11 +33,18 @@ class LazyConsolePages:
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
         self._pages: ConsolePages | None = None
-        self._request_count = 0
+        self._slots = FairSemaphore(components.stats.limits.http_console_requests)
 
-    def routes(self) -> HttpRoutes:
-        """Return the console handlers by path."""
-        return dict.fromkeys(PATHS, self._serve)
+    def routes(self) -> list[HttpRoute]:
+        """Return the console's rows of the route table."""
+        return [
+            HttpRoute(str(path), self._serve, self._slots, methods, self._admit)
+            for paths, methods in (
+                ([*PagePath, *ASSET_CONTENT_TYPES], READ_METHODS),
+                (list(FormPath), (*READ_METHODS, "POST")),
+            )
+            for path in paths
+        ]
 
     async def check_health(self) -> None:
         """Add to the health history. A large broker runs the whole diagnosis, so that no page has to wait for it."""
@@ -56,18 +59,14 @@ class LazyConsolePages:
         if components.lag_history.has_lag():
             await components.read_lag()  # samples the end offsets, or records with old timestamps would look like a lag
 
-    async def _serve(self, request: HttpRequest) -> HttpResponse:
-        request = policy.admit(
+    def _admit(self, request: HttpRequest) -> HttpRequest:
+        return policy.admit(
             request, data_access=self._components.config.http_data_access, allowed_hosts=self._list_allowed_hosts()
         )
-        if self._request_count >= MAX_CONCURRENT_REQUESTS:
-            raise HttpError("429 Too Many Requests", "too many console requests are in progress")
-        self._request_count += 1
-        try:
-            with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
-                return await (await self._load_pages()).serve(request)
-        finally:
-            self._request_count -= 1
+
+    async def _serve(self, request: HttpRequest) -> HttpResponse:
+        with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
+            return await (await self._load_pages()).serve(request)
 
     def _list_allowed_hosts(self) -> list[str]:
         config, listeners = self._components.config, self._components.socket_server.bound_listeners()

@@ -1,4 +1,4 @@
-"""Routing and the main pages of the console, imported by `lazy`.
+"""The handlers of the console's routes, imported by `lazy`.
 
 Broker state is read on the event loop and then rendered as HTML or JSON in an executor. The readers omit whatever
 the request's user may not describe, so sorting, search and totals never see it.
@@ -11,7 +11,7 @@ import os.path
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.web.console import ASSET_CONTENT_TYPES, resources
+from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath, resources
 from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
 from odradek.broker.web.console.actions.settings import edit_settings
@@ -28,7 +28,7 @@ from odradek.broker.web.console.readers.health import read_broker_summary
 from odradek.broker.web.console.readers.resources import read_object_store
 from odradek.broker.web.console.readers.security import read_security
 from odradek.broker.web.console.records.pages import RecordBrowser
-from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, render
+from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, add_path_prefix, render
 from odradek.broker.web.console.serialization import encode_json, truncate_overview
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 
@@ -54,24 +54,21 @@ class ConsolePages:
             for path, content_type in ASSET_CONTENT_TYPES.items()
         }
         records = RecordBrowser()
-        # "*" stands for a topic name or group id. A new top-level path must also be added to `lazy.PATHS`.
         self._pages: dict[str, PageHandler] = {
-            "/": self._read_overview_page,
-            "/status.json": self._read_overview_page,
-            "/topics": resources.show_topics,
-            "/topics/*": resources.show_topic,
-            "/topics/*/retention": resources.show_retention,
-            "/groups": resources.show_groups,
-            "/groups/*": resources.show_group,
-            "/topics/*/records": records.read_list,
-            "/topics/*/record": records.read_record,
-        }
-        self._forms: dict[str, PageHandler] = {  # these also accept POST
-            "/new-topic": create_topic,
-            "/topics/*/delete": delete_topic,
-            "/topics/*/produce": produce_record,
-            "/topics/*/settings": edit_settings,
-            "/groups/*/reset-offsets": reset_offsets,
+            PagePath.OVERVIEW: self._read_overview_page,
+            PagePath.STATUS: self._read_overview_page,
+            PagePath.TOPICS: resources.show_topics,
+            PagePath.TOPIC: resources.show_topic,
+            PagePath.RETENTION: resources.show_retention,
+            PagePath.GROUPS: resources.show_groups,
+            PagePath.GROUP: resources.show_group,
+            PagePath.RECORDS: records.read_list,
+            PagePath.RECORD: records.read_record,
+            FormPath.NEW_TOPIC: create_topic,
+            FormPath.DELETE_TOPIC: delete_topic,
+            FormPath.PRODUCE: produce_record,
+            FormPath.SETTINGS: edit_settings,
+            FormPath.RESET_OFFSETS: reset_offsets,
         }
 
     async def prepare(self) -> None:
@@ -100,24 +97,15 @@ class ConsolePages:
             header lists JSON first.
 
         Raises:
-            HttpError: The request is malformed (400) or forbidden (403), the page, topic or group does not exist (404),
+            HttpError: The request is malformed (400) or forbidden (403), the topic or group does not exist (404),
                 or a broker or coordinator is unavailable (503).
         """
-        if request.path in self._assets:
-            return self._assets[request.path]
-        segments, name = request.path.split("/"), ""
-        if len(segments) > 2:
-            name, segments[2] = decode_path_segment(segments[2]), "*"
-        pattern = "/".join(segments)
-        if request.method == "POST" and pattern in self._pages:
-            raise HttpError("405 Method Not Allowed", "only GET and HEAD are supported")
-        handler = self._pages.get(pattern) or self._forms.get(pattern)
-        if handler is None:
-            raise HttpError("404 Not Found", "page not found")
-        page = self._create_context(request, name)
-        if request.method != "POST" and pattern != "/topics/*/records":  # which may be refreshed every second
+        if request.route in self._assets:
+            return self._assets[request.route]
+        page = self._create_context(request, *map(decode_path_segment, request.path_arguments))
+        if request.method != "POST" and request.route != PagePath.RECORDS:  # which may be refreshed every second
             await gather_issues(page)
-        result = await handler(page)
+        result = await self._pages[request.route](page)
         return result if isinstance(result, HttpResponse) else await self._render(request, result)
 
     def _create_context(self, request: HttpRequest, name: str = "") -> PageContext:
@@ -125,11 +113,11 @@ class ConsolePages:
         return PageContext(request, name, self._components, client, self._run_in_executor)
 
     async def _render(self, request: HttpRequest, page: PageRenderers) -> HttpResponse:
-        wants_json = request.path == "/status.json" or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE)
+        wants_json = request.route == PagePath.STATUS or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE)
         if wants_json and (json_value := page.json_value) is not None:
             body = await self._run_in_executor(lambda: encode_json(json_value()))
             return HttpResponse(page.status, JSON_CONTENT_TYPE, body)
-        body = await self._run_in_executor(lambda: page.html().encode())
+        body = await self._run_in_executor(lambda: add_path_prefix(page.html(), request.path_prefix).encode())
         return HttpResponse(page.status, HTML_CONTENT_TYPE, body, CONTENT_SECURITY_POLICY)
 
     async def _read_overview_page(self, page: PageContext) -> PageRenderers:

@@ -22,6 +22,13 @@ def render(template: str, **variables: object) -> str:
     return ENVIRONMENT.get_template(template).render(variables)
 
 
+def add_path_prefix(html: str, prefix: str) -> str:
+    """Move the absolute paths in a page below a prefix. Text from clients never matches, as its quotes are escaped."""
+    for attribute in ("href", "src", "action") if prefix else ():
+        html = html.replace(f' {attribute}="/', f' {attribute}="{prefix}/')
+    return html
+
+
 def _sparkline_points(values: tuple[float, ...]) -> list[tuple[float, float]]:
     """Scale values to SVG coordinates, with the newest at the right edge and the largest at the top."""
     x_step = SPARKLINE_WIDTH / (max(len(values), MIN_SAMPLE_SLOTS) - 1)

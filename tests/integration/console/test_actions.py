@@ -14,6 +14,9 @@ from odradek.broker.security import acl
 from odradek.protocol.api_keys import ApiKey
 from tests.integration.console.deployments import Deployment
 from tests.support import batches
+from tests.support.broker import BrokerProcess
+from tests.support.http_client import HTTP_ROUTES
+from tests.support.offsets import commit
 from tests.support.raw_client import RawClient, eventually
 
 MARKUP = "</textarea><img src=x onerror=alert(1)>\"'&/?#"
@@ -232,3 +235,26 @@ def test_double_click_submits_once(unsecured_node: Deployment, page: Page) -> No
     submit_twice = """form => [1, 2].map(
         () => form.dispatchEvent(new Event("submit", {bubbles: true, cancelable: true})))"""
     assert page.locator("form[method=post]").evaluate(submit_twice) == [True, False]
+
+
+def test_console_stays_under_its_path_prefix(broker: BrokerProcess, page: Page) -> None:
+    broker.properties |= {
+        "odradek.http.path.prefix": "/a/b",
+        "odradek.http.data.access": "open",
+        "offsets.topic.num.partitions": "1",
+    }
+    broker.start()
+    root, urls, value = f"http://{broker.host}:{broker.http_port}/a/b", [], 'a href="/x"'
+    page.on("request", lambda request: urls.append(request.url))
+    page.goto(f"{root}/new-topic")
+    submit(page, "Create topic", name="t")
+    page.get_by_role("link", name="Produce", exact=True).click()
+    submit(page, "Produce record", value=value)
+    page.get_by_role("link", name="View the record").click()
+    expect(page.locator("main")).to_contain_text(value)
+    assert not [url for url in urls if not url.startswith(root)]
+    with broker.connect() as client:
+        commit(client, "t", "t", 0)
+    for route in HTTP_ROUTES:  # as sent by a proxy that removes the prefix
+        text = broker.http_get(route.replace("*", "t") + "?partition=0&offset=0")
+        assert not (text.lstrip().startswith("<!doctype") and re.findall(r'[\w-]+="/(?!a/b/)[^"]*', text)), route

@@ -165,7 +165,7 @@ async def read_health(node: Node) -> str:
     """
     if not node.is_started:
         return "not ready: not started"
-    loop, routes = asyncio.get_running_loop(), node.broker._monitoring._server._routes
+    loop, routes = asyncio.get_running_loop(), {route.path: route.handler for route in node.broker._monitoring.routes}
     bodies: asyncio.Queue[list[str]] = asyncio.Queue()
 
     async def call_routes() -> None:

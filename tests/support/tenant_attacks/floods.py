@@ -5,16 +5,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from odradek.broker.api.routes import ROUTES
-from odradek.broker.web.console.lazy import PATHS
-from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
-from tests.support import wire
+from tests.support import http_client, wire
 from tests.support.acl_matrix import requests
 from tests.support.large_requests import exchange
 from tests.support.offsets import commit
 from tests.support.tenant_attacks.deployment import DISCONNECTS, TOPIC, Tenant
 
 KAFKA_ROUTES = [key.name.lower() for key in ROUTES]
-HTTP_ROUTES = [*PATHS, METRICS_PATH, *PROBE_PATHS]
+HTTP_ROUTES = http_client.HTTP_ROUTES
 PIPELINED_REQUESTS = 8
 HTTP_CONNECTIONS = 8
 

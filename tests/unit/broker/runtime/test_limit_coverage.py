@@ -35,6 +35,8 @@ OUTSIDE_THE_TABLE = {
     "cluster/peers/client.py:envelope_slots": "RequestForwarder divides as many slots among the tenants",
     "cluster/peers/client.py:slots": "only the batchers and the lag monitor use them, with a few requests each",
     "remote/store.py:_large_uploads": BACKGROUND,
+    "web/access.py:_login_turns": "a fair lock among the holders of http.logins",
+    "web/server.py:turns": "a fair lock among the holders of http.connections, held for one time slice",
 }
 """By file in broker/ and the first name on the line."""
 

@@ -9,12 +9,15 @@ from typing import Any
 import jwt
 import pytest
 
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.credentials import CredentialVerifier
 from odradek.broker.security.oauth import UnsecuredJwtValidator
-from odradek.broker.web.access import MAX_PENDING_LOGINS, MAX_PENDING_LOGINS_PER_HOST, HttpAccessControl
+from odradek.broker.web.access import HttpAccessControl
 from odradek.broker.web.server import HttpError, HttpPeer
-from odradek.config.views import HttpSecurityConfig
+from odradek.config.views import ConnectionLimits, HttpSecurityConfig
 from tests.support.http_client import basic
 
 ANN, WRONG = basic("ann", "p:ä"), basic("ann", "wrong")
@@ -46,7 +49,14 @@ class Harness:
         ]
         config = HttpSecurityConfig(**{"failure_delay_ms": 0, **settings})
         security: Any = self
-        self.gate = HttpAccessControl(config=config, security=security, is_loaded=lambda: self.is_loaded)
+        self.quotas = ConnectionRateQuotas(QuotaWindows(2, 1000), lambda: 0, ["KAFKA"], "KAFKA")
+        self.gate = HttpAccessControl(
+            limits=ResourceLimits(),
+            rate_quotas=self.quotas,
+            config=config,
+            security=security,
+            is_loaded=lambda: self.is_loaded,
+        )
 
     def is_secured(self) -> bool:
         return True
@@ -111,23 +121,24 @@ async def test_required_certificate_excludes_passwords() -> None:
     assert [await harness.admit(*request) for request in requests] == ["User:cat", "User:cat", "User:cat", 403]
 
 
-async def test_failed_logins_are_delayed_and_limited() -> None:
-    harness = Harness(failure_delay_ms=HOUR_MS, allows_plaintext_login=True)
-    attempts: list[asyncio.Task[str | int]] = []
+async def test_failed_login_is_delayed_without_delaying_others() -> None:
+    harness = Harness(failure_delay_ms=HOUR_MS)
+    attempt = asyncio.create_task(harness.admit(WRONG))
+    await asyncio.sleep(0)  # the task runs until its delay begins
+    assert harness.audit.failed_logins.total() == 1
+    assert await harness.admit(ANN) == "User:ann"
+    assert attempt.cancel()
 
-    async def fail_from(host: str, count: int) -> None:
-        attempts.extend(asyncio.create_task(harness.admit(WRONG, HttpPeer(host))) for _ in range(count))
-        await asyncio.sleep(0)  # the new tasks run until their delay begins
-        assert harness.audit.failed_logins.total() == len(attempts)
 
-    await fail_from(REMOTE.host, MAX_PENDING_LOGINS_PER_HOST)
-    assert [await harness.admit(ANN, peer) for peer in (REMOTE, LOOPBACK)] == [429, "User:ann"]
-    while len(attempts) < MAX_PENDING_LOGINS:
-        await fail_from(f"10.0.1.{len(attempts)}", 1)
-    assert [await harness.admit(ANN, path=path) for path in ("/", "/readyz")] == [429, "User:ANONYMOUS"]
-    assert all(attempt.cancel() for attempt in attempts), "the responses are still delayed"
-    await asyncio.wait(attempts)
-    assert await harness.admit(ANN, REMOTE) == "User:ann"
+async def test_logins_share_the_broker_wide_connection_rate() -> None:
+    harness = Harness()
+    harness.quotas.update_limits(ConnectionLimits(max_connection_creation_rate=100))
+    while not harness.quotas.record_listener_connection("KAFKA"):
+        pass
+    await harness.admit(ANN, path="/readyz")
+    assert not harness.quotas.throttled_ms["HTTP", "listener"]
+    assert await harness.admit(ANN) == "User:ann"
+    assert harness.quotas.throttled_ms["HTTP", "listener"]
 
 
 async def test_unsigned_token_is_rejected_although_a_listener_accepts_it() -> None:

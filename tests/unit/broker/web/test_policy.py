@@ -41,6 +41,7 @@ def test_host_header(host: str, expected: bool | None) -> None:
     ("data_access", "headers", "fields", "expected"),
     [
         ("auto", {}, {}, True),
+        ("auto", {}, {"path_prefix": "/kafka"}, False),
         ("auto", {}, {"is_loopback_listener": False}, False),
         ("auto", {}, {"is_loopback_listener": False, "user": ALICE}, True),
         ("auto", {"X-Forwarded-For": "192.0.2.1"}, {}, False),
@@ -67,6 +68,8 @@ def test_data_access(data_access: str, headers: dict[str, str], fields: dict[str
             for site in ("same-site", "cross-site", "none")
         ),
         *(({"Origin": origin}, False) for origin in ("null", "http://localhost:3000", f"https://{HOST}")),
+        ({"Origin": "https://proxy", "X-Forwarded-Host": "proxy, inner", "X-Forwarded-Proto": "https"}, True),
+        ({"Origin": "http://evil", "X-Forwarded-Host": "proxy"}, False),
         ({}, False),
     ],
 )

@@ -10,7 +10,7 @@ import select
 import socket
 import struct
 import tracemalloc
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from unittest import mock
 
 import pytest
@@ -18,18 +18,28 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from odradek.broker.monitoring.metrics.endpoint import accepts_gzip, gzip_compress
 from odradek.broker.monitoring.metrics.prometheus_adapter import negotiate_format
-from odradek.broker.web import server
+from odradek.broker.network.memory import ResponseMemory
+from odradek.broker.network.transport import PlaintextTransport, Transport
+from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.web import application, server
+from odradek.broker.web.application import MAX_HEADER_BYTES, MAX_TARGET_LENGTH, HttpApplication
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.web.server import (
-    MAX_CONNECTIONS,
-    MAX_HEADER_BYTES,
-    MAX_TARGET_LENGTH,
+    HttpError,
+    HttpPeer,
     HttpRequest,
     HttpResponse,
+    HttpRoute,
     HttpServer,
+    HttpUser,
     text_response,
 )
 
+MAX_CONNECTIONS = ResourceLimits().http_connections.maximum
+OTHER_HOST = "127.0.0.2"
 LARGE_BODY = bytes(16 * 1024 * 1024)
 """Larger than the kernel's socket buffers."""
 TIMEOUT_S = 30.0
@@ -38,8 +48,14 @@ TIMEOUT_S = 30.0
 @pytest.fixture(autouse=True)
 def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the server's timeouts so that they cannot cause disconnects on a slow machine."""
-    for timeout in ("HEADER_TIMEOUT_S", "SEND_TIMEOUT_S"):
-        monkeypatch.setattr(server, timeout, 2 * TIMEOUT_S)
+    for name in ("server.HEADER", "server.SLOT", "application.BODY", "application.SEND"):
+        monkeypatch.setattr(f"odradek.broker.web.{name}_TIMEOUT_S", 2 * TIMEOUT_S)
+
+
+async def wait_until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110 - limits have no events
+            await asyncio.sleep(0.001)
 
 
 def connect_stalled_client(port: int) -> socket.socket:
@@ -63,20 +79,47 @@ class HttpHarness:
         registry = CollectorRegistry()
         Gauge("some_gauge", "A number", registry=registry).set(7)
         self.not_ready_reason = ""
-        routes = {
-            **metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
-            "/": self.echo,
-            "/under/": self.echo,
-            "/form": self.echo_body,
-            "/broken": self.fail,
-            "/held": self.respond_when_allowed,
-            "/large": self.respond_large,
-        }
-        self.server = HttpServer(routes, NOT_FOUND_HINT, form_routes=("/form", "/held"))
+        self.limits = limits = ResourceLimits()
+        self.quotas = ConnectionRateQuotas(QuotaWindows(2, 1000), lambda: 0, ["KAFKA"], "KAFKA")
+        slots = FairSemaphore(limits.http_console_requests)
+        routes = [
+            *metrics_and_health_routes(self.scrape, limits.http_scrapes, lambda: self.not_ready_reason),
+            HttpRoute("/", self.echo, slots),
+            HttpRoute("/under/*/*", self.echo, slots),
+            HttpRoute("/form", self.echo_body, slots, ("POST",)),
+            HttpRoute("/broken", self.fail, slots),
+            HttpRoute("/held", self.respond_when_allowed, slots, ("GET", "POST")),
+            HttpRoute("/large", self.respond_large, slots),
+        ]
+        served = HttpApplication(routes, limits=limits, not_found_hint=NOT_FOUND_HINT, gate=self, path_prefix="/a/b")
+        self.load = mock.Mock(return_value=served.serve)
+        self.server = HttpServer(
+            self.load, limits=limits, response_memory=ResponseMemory(limits.responses), rate_quotas=self.quotas
+        )
+        self.clients: list[socket.socket] = []
+        self.on_read: Callable[[socket.socket], object] = lambda sock: None
         self.registry = registry
         self.port = 0
         self.may_respond = asyncio.Event()
         self.received_paths: asyncio.Queue[str] = asyncio.Queue()
+
+    async def open_transport(self, sock: socket.socket, peer: HttpPeer) -> tuple[Transport, HttpPeer]:
+        transport = PlaintextTransport(sock)
+        transport.recv_into = lambda target: (self.on_read(sock), sock.recv_into(target))[1]
+        return transport, peer
+
+    async def admit(self, path: str, authorization: str, peer: HttpPeer) -> HttpUser:
+        if authorization == "slow":
+            await self.may_respond.wait()
+        if authorization == "wrong":
+            raise HttpError("401 Unauthorized", "login failed")
+        return HttpUser(f"User:{authorization or 'ANONYMOUS'}", peer.host)
+
+    def flood(self, request: bytes, count: int) -> None:
+        """Send requests from another address without reading the responses."""
+        for _ in range(count):
+            self.clients.append(socket.create_connection(("127.0.0.1", self.port), source_address=(OTHER_HOST, 0)))
+            self.clients[-1].sendall(request)
 
     async def scrape(self, accept: str, accept_encoding: str) -> tuple[str, bytes, bool]:
         exposition_format = negotiate_format(accept)
@@ -85,7 +128,7 @@ class HttpHarness:
         return exposition_format.content_type, gzip_compress([body]) if is_gzip else body, is_gzip
 
     async def echo(self, request: HttpRequest) -> HttpResponse:
-        return text_response(f"{request.path} {request.query}")
+        return text_response(f"{request.path_arguments} {request.query}")
 
     async def echo_body(self, request: HttpRequest) -> HttpResponse:
         return text_response(request.body.decode())
@@ -106,7 +149,7 @@ class HttpHarness:
         """Send raw bytes and return the status line, headers and body."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(request)
-        response = await asyncio.wait_for(reader.read(), 5)
+        response = await asyncio.wait_for(reader.read(), TIMEOUT_S)
         writer.close()
         head, _, body = response.partition(b"\r\n\r\n")
         status, *lines = head.split(b"\r\n")
@@ -123,6 +166,9 @@ async def harness() -> AsyncIterator[HttpHarness]:
     harness.port = await harness.server.open("127.0.0.1", 0)
     yield harness
     await harness.server.close()
+    for client in harness.clients:
+        client.close()
+    assert not [limit.name for limit in harness.limits if limit.used_by_tenant]
 
 
 async def test_metrics_are_served_as_text(harness: HttpHarness) -> None:
@@ -171,7 +217,7 @@ async def test_healthz_succeeds_while_readyz_reports_reason(harness: HttpHarness
 
 
 async def test_head_returns_length_without_body(harness: HttpHarness) -> None:
-    status, headers, body = await harness.send(b"HEAD /metrics HTTP/1.1\r\n\r\n")
+    status, headers, body = await harness.send(b"HEAD /metrics HTTP/1.0\r\n\r\n")
     assert status == b"HTTP/1.1 200 OK"
     assert int(headers[b"Content-Length"]) > 0
     assert body == b""
@@ -186,18 +232,20 @@ async def test_head_returns_length_without_body(harness: HttpHarness) -> None:
         (b"GET http://x/elsewhere HTTP/1.1", b"404"),
         (b"GET ftp://x/metrics HTTP/1.1", b"404"),
         (b"POST /metrics HTTP/1.1", b"405"),
+        (b"BREW /metrics HTTP/1.1", b"405"),
         (b"nonsense", b"400"),
         (b"GET /?" + b"x" * MAX_TARGET_LENGTH + b" HTTP/1.1", b"414"),
     ],
 )
 async def test_invalid_requests_are_rejected(harness: HttpHarness, request_line: bytes, status: bytes) -> None:
-    line, _, _ = await harness.send(request_line + b"\r\n\r\n")
+    line, _, _ = await harness.send(request_line + b"\r\nHost: x\r\n\r\n")
     assert line.split()[1] == status
 
 
-async def test_prefix_route_receives_undecoded_path(harness: HttpHarness) -> None:
-    assert (await harness.get("/under/a%2Fb/c?q=%41"))[2] == b"/under/a%2Fb/c q=%41\n"
-    assert (await harness.get("/?q"))[2] == b"/ q\n"
+@pytest.mark.parametrize("prefix", ["", "/a/b", "http://x/a/b"])
+async def test_route_receives_undecoded_arguments(harness: HttpHarness, prefix: str) -> None:
+    assert (await harness.get(f"{prefix}/under/a%2Fb/c?q=%41"))[2] == b"['a%2Fb', 'c'] q=%41\n"
+    assert (await harness.get(f"{prefix or '/'}?q"))[2] == b"[] q\n"
     assert (await harness.get("/under"))[0] == b"HTTP/1.1 404 Not Found"
 
 
@@ -226,7 +274,7 @@ async def test_absolute_form_target_is_accepted(harness: HttpHarness, target: st
 
 
 async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> None:
-    _, headers, _ = await harness.send(b"POST /metrics HTTP/1.1\r\n\r\n")
+    _, headers, _ = await harness.send(b"POST /metrics HTTP/1.0\r\n\r\n")
     assert headers[b"Allow"] == b"GET, HEAD"
     assert b"Allow" not in (await harness.get("/metrics"))[1]
 
@@ -236,29 +284,28 @@ async def test_unsupported_method_returns_allow_header(harness: HttpHarness) -> 
     [
         (b"Content-Length: 4\r\n\r\na=bc", b"200", b"a=bc\n"),
         (b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n", b"200", b"a\n"),
-        (b"Content-Length: 5\r\n\r\na=bcd", b"413", b"the form exceeds 4 bytes\n"),
-        (b"Content-Length: 999999999\r\n\r\n", b"400", b""),
+        (b"Content-Length: 5\r\n\r\na=bcd", b"413", b"the request body exceeds 4 bytes\n"),
+        (b"Transfer-Encoding: chunked\r\n\r\n5\r\na=bcd\r\n0\r\n\r\n", b"413", b"the request body exceeds 4 bytes\n"),
     ],
 )
 async def test_form_body_is_limited(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, rest: bytes, status: bytes, body: bytes
 ) -> None:
-    monkeypatch.setattr(server, "MAX_BODY_BYTES", 4)
+    monkeypatch.setattr(application, "MAX_BODY_BYTES", 4)
     line, _, received = await harness.send(b"POST /form HTTP/1.1\r\nHost: x\r\n" + rest)
     assert (line.split()[1], received) == (status, body)
 
 
 async def test_slow_form_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    await harness.get("/healthz")  # imports Tornado
-    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 0.05)
-    assert await harness.send(b"POST /held HTTP/1.1\r\nContent-Length: 2\r\n\r\na") == (b"", {}, b"")
+    monkeypatch.setattr(application, "BODY_TIMEOUT_S", 0.05)
+    assert await harness.send(b"POST /held HTTP/1.0\r\nContent-Length: 2\r\n\r\na") == (b"", {}, b"")
     assert harness.received_paths.empty()
 
 
 async def test_close_cancels_running_form_without_logging(
     harness: HttpHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    request = asyncio.ensure_future(harness.send(b"POST /held HTTP/1.1\r\n\r\n"))
+    request = asyncio.ensure_future(harness.send(b"POST /held HTTP/1.0\r\n\r\n"))
     await harness.received_paths.get()
     await harness.server.close()
     assert await request == (b"", {}, b"")
@@ -275,43 +322,120 @@ async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) 
     idle_clients = [await asyncio.open_connection("127.0.0.1", harness.port) for _ in range(MAX_CONNECTIONS)]
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
     assert await asyncio.wait_for(idle_clients[0][0].read(), TIMEOUT_S) == b""
-    idle_clients[1][1].write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    idle_clients[1][1].write(b"GET /healthz HTTP/1.0\r\n\r\n")
     assert b"ok" in await asyncio.wait_for(idle_clients[1][0].read(), TIMEOUT_S)
     for _, writer in idle_clients:
         writer.close()
 
 
-async def test_connection_limit_rejects_new_client_when_all_are_busy(harness: HttpHarness) -> None:
-    harness.may_respond.clear()
-    requests = [asyncio.ensure_future(harness.get("/held")) for _ in range(MAX_CONNECTIONS)]
-    for _ in requests:
-        await harness.received_paths.get()
-    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
-    assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
+@pytest.mark.parametrize(
+    "attack", [b"", b"GET /held HTTP/1.0\r\n\r\n", b"GET / HTTP/1.0\r\nAuthorization: slow\r\n\r\n"]
+)
+async def test_flood_does_not_keep_other_tenants_out(harness: HttpHarness, attack: bytes) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # the oldest idle connection
+    harness.flood(attack, 2 * MAX_CONNECTIONS)
+    for path in ("/", "/metrics", "/readyz") * 10:
+        assert (await harness.get(path, "Authorization: ann"))[0] == b"HTTP/1.1 200 OK"
+    assert harness.limits.http_connections.last_hit_tenant == OTHER_HOST
+    writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
+    assert (await reader.read()).endswith(b"ok\n")
     writer.close()
-    harness.may_respond.set()
-    assert {status for status, _, _ in await asyncio.gather(*requests)} == {b"HTTP/1.1 200 OK"}
+
+
+async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "SLOT_TIMEOUT_S", 0.01)
+    harness.limits.http_console_requests.resize(1)
+    harness.flood(b"GET /held HTTP/1.0\r\n\r\n", 1)
+    await harness.received_paths.get()
+    assert [(await harness.get(path))[0].split()[1] for path in ("/", "/metrics")] == [b"429", b"200"]
+
+
+async def test_request_bodies_are_limited_per_principal(harness: HttpHarness) -> None:
+    harness.limits.http_bodies.resize(100)
+    head = b"POST /form HTTP/1.0\r\nAuthorization: %s\r\nContent-Length: %d\r\n\r\n"
+    harness.flood(head % (b"eve", 90), 1)
+    await wait_until(lambda: harness.limits.http_bodies.used == 90)
+    assert [(await harness.send(head % (user, 1) + b"x"))[0].split()[1] for user in (b"eve", b"ann")] == [
+        b"429",
+        b"200",
+    ]
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 1_100_000])
+@pytest.mark.parametrize(
+    ("path", "user", "status"),
+    [(b"/missing", b"ann", b"404"), (b"/", b"ann", b"405"), (b"/form", b"wrong", b"401"), (b"/form", b"ann", b"413")],
+)
+async def test_request_is_rejected_before_its_body_is_read(
+    harness: HttpHarness, path: bytes, user: bytes, status: bytes, sent_bytes: int
+) -> None:
+    head = b"POST %s HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\n" % (path, user)
+    line, _, _ = await harness.send(
+        head + b"Expect: 100-continue\r\nContent-Length: 1100000\r\n\r\n" + bytes(sent_bytes)
+    )
+    assert line.split()[1] == status
+
+
+async def test_connection_rate_quota_is_shared_and_spares_probes(harness: HttpHarness) -> None:
+    harness.quotas.update_quotas({(("ip", None),): {"connection_creation_rate": 100}})
+    for _ in range(99):
+        harness.quotas.record_ip_connection("KAFKA", "127.0.0.1")
+    guess = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\nAuthorization: wrong\r\n\r\n"
+    assert (await harness.send(guess * 5))[2] == b"login failed\n", "a connection allows one guess"
+    assert (await harness.send(guess))[0].split()[1] == b"429"
+    assert harness.quotas.record_ip_connection("KAFKA", "127.0.0.1")
+    assert (await harness.get("/healthz"))[2] == b"ok\n"
+
+
+async def test_connections_are_read_in_turn(harness: HttpHarness) -> None:
+    reads: list[socket.socket] = []
+    harness.on_read, seen = reads.append, set()
+    harness.flood(b"POST /form HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 500, 30)
+    while len(seen) < 30:
+        await asyncio.sleep(0)
+        assert len(set(reads)) <= 2  # the end of one turn and the start of the next
+        seen.update(reads)
+        reads.clear()
+
+
+@pytest.mark.parametrize("padding_bytes", [0, 2500])
+async def test_half_close_does_not_lose_the_response(harness: HttpHarness, padding_bytes: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    writer.write(b"GET /large HTTP/1.0\r\nX: %s\r\n\r\n" % (b"x" * padding_bytes))
+    writer.write_eof()
+    assert len(await reader.read()) > len(LARGE_BODY)
+    writer.close()
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
+@pytest.mark.parametrize("loopback", ["::1", "::ffff:127.0.0.1"])
+async def test_wildcard_address_accepts_ipv4_and_ipv6(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, loopback: str
+) -> None:
+    bind, host = socket.socket.bind, loopback.removeprefix("::ffff:")
+    monkeypatch.setattr(socket.socket, "bind", lambda sock, _: bind(sock, (loopback, 0)))  # tests use only loopback
+    await harness.server.close()
+    with socket.create_connection((host, await harness.server.open("0.0.0.0", 0))):
+        await wait_until(lambda: harness.limits.http_connections.used_by_tenant == {host: 1})
 
 
 async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(application, "SEND_TIMEOUT_S", 0.05)
     with connect_stalled_client(harness.port) as connection:
-        connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        connection.sendall(b"GET /large HTTP/1.0\r\n\r\n")
         await wait_for_reset(connection)
 
 
-async def test_stalled_client_is_dropped_at_unsent_bytes_limit(
-    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "MAX_UNSENT_BYTES", len(LARGE_BODY))
+async def test_stalled_client_is_dropped_at_response_memory_limit(harness: HttpHarness) -> None:
+    harness.limits.responses.resize(len(LARGE_BODY))
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
     with connect_stalled_client(harness.port) as first, connect_stalled_client(harness.port) as second:
-        first.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        first.sendall(b"GET /large HTTP/1.0\r\n\r\n")
         await harness.received_paths.get()
-        second.sendall(b"GET /large HTTP/1.1\r\n\r\n")
+        second.sendall(b"GET /large HTTP/1.0\r\n\r\n")
         await wait_for_reset(first)
         assert not second.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
     assert b"ok" in await asyncio.wait_for(reader.read(), TIMEOUT_S)
     writer.close()
 
@@ -328,9 +452,8 @@ async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) ->
 async def test_response_is_freed_without_garbage_collection(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
-    await harness.get("/healthz")  # imports Tornado
     if ending == "timeout":
-        monkeypatch.setattr(server, "SEND_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(application, "SEND_TIMEOUT_S", 0.01)
     gc.disable()
     tracemalloc.start()
     try:
@@ -362,7 +485,7 @@ async def test_close_drops_incomplete_request_without_logging(
     writer.write(b"GET /metrics")
     await harness.get("/healthz")  # ensures that the earlier connection has been accepted
     await harness.server.close()
-    assert await asyncio.wait_for(reader.read(), 5) == b""
+    assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
     writer.close()
     await asyncio.sleep(0)
     assert not caplog.records
@@ -409,7 +532,9 @@ async def test_client_may_close_while_handler_runs(
     [
         pytest.param(b"\x16\x03\x01\xff", id="binary"),
         pytest.param(b"GET / HTTP/1.1\r\nno colon", id="invalid header"),
-        pytest.param(b"POST / HTTP/1.1\r\nContent-Length: x", id="invalid length"),
+        pytest.param(b"POST / HTTP/1.0\r\nContent-Length: x", id="invalid length"),
+        pytest.param(b"GET / HTTP/1.1\r\nHost: x:" + b"9" * 5000, id="long port"),
+        pytest.param(b"GET / HTTP/1.0" + b"\r\na:" * 1000, id="many headers"),
         pytest.param(b"GET / HTTP/1.1\r\nX: " + b"x" * MAX_HEADER_BYTES, id="oversized header"),
     ],
 )
@@ -426,10 +551,10 @@ async def test_malformed_request_is_not_logged(
 async def test_failed_import_is_logged_once_and_retried(
     harness: HttpHarness, caplog: pytest.LogCaptureFixture, error_class: type[Exception]
 ) -> None:
-    with mock.patch.object(server, "importlib") as importlib:
-        importlib.import_module.side_effect = error_class("Too many open files")
-        for _ in range(3):
-            assert await harness.send(b"") == (b"", {}, b"")
+    harness.load.side_effect = error_class("Too many open files")
+    for _ in range(3):
+        assert await harness.send(b"") == (b"", {}, b"")
+    harness.load.side_effect = None
     (message,) = caplog.messages
     assert "Too many open files" in message
     status, _, _ = await harness.get("/healthz")

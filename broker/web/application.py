@@ -1,0 +1,270 @@
+"""Serves the route table with `tornado.web`. Imported when the first client connects."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from http import HTTPMethod
+from typing import Any, cast
+
+from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
+from tornado.httputil import HTTPHeaders, HTTPInputError
+from tornado.log import gen_log
+from tornado.web import Application, RequestHandler, stream_request_body
+
+from odradek.broker.network.transport import PlaintextTransport, Transport
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.web.health import PROBE_PATHS
+from odradek.broker.web.server import (
+    READ_METHODS,
+    TOO_MANY_REQUESTS,
+    HttpConnection,
+    HttpError,
+    HttpGate,
+    HttpRequest,
+    HttpResponse,
+    HttpRoute,
+    HttpUser,
+    text_response,
+)
+from odradek.broker.web.stream import SMALL_WRITE_BYTES, ClientStream
+
+logger = logging.getLogger(__name__)
+
+MAX_HEADER_BYTES = 16 * 1024
+MAX_HEADER_LINES = 200
+MAX_HOST_LENGTH = 300
+MAX_BODY_BYTES = 1024 * 1024
+MAX_TARGET_LENGTH = 2048
+BODY_READ_BYTES = 64 * 1024
+BODY_TIMEOUT_S = 5.0
+SEND_TIMEOUT_S = 10.0
+LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
+
+# Tornado logs every malformed request, including header values. Suppress this for the broker's connections only,
+# because an application that embeds the broker may use Tornado too.
+_is_broker_connection = ContextVar("is_broker_connection", default=False)
+gen_log.addFilter(lambda record: bool(record.exc_info) or not _is_broker_connection.get())
+
+
+class HttpApplication(Application):
+    """Routes, authenticates and handles requests.
+
+    Args:
+        routes: The route table. The first match wins.
+        limits: Has the limits on logins and request bodies.
+        not_found_hint: Body of the 404 response.
+        gate: Provides TLS and authentication. Without it, every client may do everything.
+        path_prefix: Is added to redirects. It is optional in requests, because a proxy may have removed it.
+    """
+
+    def __init__(
+        self,
+        routes: Sequence[HttpRoute],
+        *,
+        limits: ResourceLimits,
+        not_found_hint: str,
+        gate: HttpGate | None = None,
+        path_prefix: str = "",
+    ) -> None:
+        start = f"(?i:https?://[^/]*+)?(?:{re.escape(path_prefix)})?"  # allows the absolute form (RFC 9112, 3.2.2)
+        super().__init__(
+            [(start + route.pattern, _RouteHandler, {"route": route}) for route in routes],
+            default_handler_class=_RouteHandler,
+            log_function=lambda handler: None,
+        )
+        self.not_found_hint = not_found_hint
+        self.gate = gate
+        self.path_prefix = path_prefix
+        self.logins = FairSemaphore(limits.http_logins)
+        self.bodies = limits.http_bodies
+
+    async def serve(self, connection: HttpConnection) -> None:
+        """Serve one request, or raise OSError. Run this in its own task, because it sets a context variable."""
+        _is_broker_connection.set(True)
+        transport: Transport = PlaintextTransport(connection.socket)
+        if self.gate is not None:
+            transport, connection.peer = await self.gate.open_transport(connection.socket, connection.peer)
+        stream = ClientStream(transport, connection)
+        # Without keep-alive, the connection rate quota also limits login attempts.
+        parameters = HTTP1ConnectionParameters(no_keep_alive=True, max_header_size=MAX_HEADER_BYTES)
+        parser = asyncio.create_task(self._parse(_Parser(stream, False, parameters), connection))
+        try:
+            await stream.run()
+        finally:
+            # The parser ends by itself, because the stream is closed. Tornado would log its cancellation as an error.
+            if (handler := connection.handler_task) is not None:
+                handler.cancel()
+            await asyncio.wait([parser] if handler is None else [parser, handler])
+
+    async def _parse(self, http: HTTP1Connection, connection: HttpConnection) -> None:
+        with suppress(OSError):
+            await http.read_response(self.start_request(connection, http))  # on a server, this reads a request
+
+
+class _Parser(HTTP1Connection):
+    def _parse_headers(self, data: bytes) -> tuple[str, HTTPHeaders]:
+        if data.count(b"\n") > MAX_HEADER_LINES:  # thousands of lines would take several time slices
+            raise HTTPInputError("too many headers")
+        start_line, headers = super()._parse_headers(data)
+        if len(headers.get("Host", "")) > MAX_HOST_LENGTH:  # Tornado logs a ValueError for a very long port number
+            raise HTTPInputError("the Host header is too long")
+        return start_line, headers
+
+
+@stream_request_body
+class _RouteHandler(RequestHandler):
+    """Handles every request. Tornado reads the body only after `prepare` has accepted the request."""
+
+    SUPPORTED_METHODS = tuple(HTTPMethod)
+    application: HttpApplication
+
+    def initialize(self, route: HttpRoute | None = None) -> None:
+        self._route = route
+        self._connection = cast(HttpConnection, self.request.server_connection)
+        self._stream = cast(HTTP1Connection, self.request.connection).stream
+        self._body = bytearray()
+        self._reserved_bytes = 0
+        self._has_responded = False
+
+    async def prepare(self) -> None:
+        with self._request_boundary():
+            if self._stream.closed():
+                raise asyncio.CancelledError
+            self._admitted = await self._admit(self._check_route())
+            with suppress(ValueError):  # Tornado rejects an invalid length
+                self._reserve_body(int(self.request.headers.get("Content-Length", "0")))
+            if "Transfer-Encoding" not in self.request.headers:  # the body needs no parsing
+                self._stream.read_chunk_size = BODY_READ_BYTES
+            self._connection.set_timeout(BODY_TIMEOUT_S)
+
+    def _check_route(self) -> HttpRoute:
+        if len(self.request.uri or "") > MAX_TARGET_LENGTH:
+            raise HttpError("414 URI Too Long", f"the request target exceeds {MAX_TARGET_LENGTH} characters")
+        if self._route is None:
+            raise HttpError("404 Not Found", self.application.not_found_hint)
+        if self.request.method not in self._route.methods:
+            raise HttpError("405 Method Not Allowed", f"use one of {', '.join(self._route.methods)}")
+        return self._route
+
+    async def _admit(self, route: HttpRoute) -> HttpRequest:
+        """Apply the connection rate quota, the login and the route's own check."""
+        connection, peer, headers = self._connection, self._connection.peer, self.request.headers
+        is_probe = route.path in PROBE_PATHS
+        if peer.throttle_ms and not is_probe:
+            await asyncio.sleep(peer.throttle_ms / 1000)
+            raise HttpError(TOO_MANY_REQUESTS, "your address has exceeded its connection_creation_rate quota")
+        user = HttpUser(host=peer.host)
+        if (gate := self.application.gate) is not None:
+            authorization = headers.get("Authorization", "")
+            is_login = not is_probe and (authorization or peer.certificate)
+            async with connection.hold_slot(self.application.logins) if is_login else nullcontext():
+                user = await gate.admit(route.path, authorization, peer)
+            connection.set_tenant(user.tenant)
+        request = HttpRequest(
+            path=self.request.path,
+            route=route.path,
+            query=self.request.query,
+            accept=headers.get("Accept", ""),
+            accept_encoding=headers.get("Accept-Encoding", ""),
+            user=user,
+            method=self.request.method or "",
+            headers=headers,
+            is_tls=peer.is_tls,
+            is_loopback_listener=connection.server.is_loopback,
+            path_prefix=self.application.path_prefix,
+        )
+        return request if route.admit is None else route.admit(request)
+
+    def _reserve_body(self, size: int) -> None:
+        max_bytes = 0 if self.request.method in READ_METHODS else MAX_BODY_BYTES
+        if size > max_bytes:
+            raise HttpError("413 Content Too Large", f"the request body exceeds {max_bytes} bytes")
+        if not self.application.bodies.try_acquire(size - self._reserved_bytes, self._connection.tenant):
+            raise HttpError(TOO_MANY_REQUESTS, "too many request bodies are being received")
+        self._reserved_bytes = max(self._reserved_bytes, size)
+
+    def data_received(self, chunk: bytes) -> None:
+        with self._request_boundary():
+            self._reserve_body(len(self._body) + len(chunk))
+            self._body += chunk
+
+    async def _handle(self) -> None:
+        assert self._route is not None
+        with self._request_boundary():
+            if self._stream.closed():
+                raise asyncio.CancelledError
+            request = self._admitted._replace(body=bytes(self._body))
+            self._body.clear()
+            # The socket is not read from here on, so an action completes even if its client has disconnected.
+            async with nullcontext() if self._route.slots is None else self._connection.hold_slot(self._route.slots):
+                response = await self._route.handler(request)
+            self._respond(response)
+
+    get = head = post = put = patch = delete = options = _handle
+
+    @contextmanager
+    def _request_boundary(self) -> Iterator[None]:
+        """Turn exceptions into responses, and let the connection cancel the task, which Tornado has created."""
+        self._connection.handler_task = asyncio.current_task()
+        try:
+            yield
+        except HttpError as error:
+            self._respond(text_response(str(error), error.status))
+        except asyncio.CancelledError:  # the task ends now; Tornado would log this as an error
+            self.on_connection_close()
+        except Exception:
+            logger.exception("http request failed method=%s target=%r", self.request.method, self.request.uri)
+            self._respond(text_response("internal error; see the broker log", "500 Internal Server Error"))
+        finally:
+            self._connection.handler_task = None
+
+    def write_error(self, status_code: int, **kwargs: Any) -> None:
+        """Report an error that Tornado has raised, such as an unknown method."""
+        self._respond(text_response(self._reason.lower(), f"{status_code} {self._reason}"))
+
+    def on_connection_close(self) -> None:
+        super().on_connection_close()
+        self._respond(text_response("aborted", "503 Service Unavailable"))  # frees the body and the handler
+
+    def compute_etag(self) -> None:
+        """Do not hash responses, which are never cached."""
+
+    def _respond(self, response: HttpResponse) -> None:
+        if self._has_responded:
+            return
+        self._has_responded = True
+        self._body.clear()
+        self.application.bodies.add(-self._reserved_bytes, self._connection.tenant)
+        self._set_headers(response)
+        self._connection.set_timeout(SEND_TIMEOUT_S)
+        if len(response.body) > SMALL_WRITE_BYTES:
+            self.flush()  # otherwise Tornado copies the body to append it to the headers
+        self.finish(response.body or None)
+        if self._stream.writing():
+            self._connection.set_unsent_bytes(len(response.body))
+
+    def _set_headers(self, response: HttpResponse) -> None:
+        code, _, reason = response.status.partition(" ")
+        self.set_status(int(code), reason)
+        self.clear_header("Server")
+        headers = {
+            "Content-Type": response.content_type,
+            "Content-Length": str(len(response.body)),
+            **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
+            **({"Allow": ", ".join(self._route.methods)} if code == "405" and self._route else {}),
+            **({"WWW-Authenticate": LOGIN_CHALLENGE} if code == "401" else {}),
+            **({"Location": self.application.path_prefix + response.location} if response.location else {}),
+            "Content-Security-Policy": response.content_security_policy,
+            "X-Content-Type-Options": "nosniff",
+            "Referrer-Policy": "same-origin",  # with no-referrer, browsers submit forms with "Origin: null"
+            "Cache-Control": "no-store",
+            "Connection": "close",
+        }
+        for name, value in headers.items():
+            self.set_header(name, value)

@@ -1,0 +1,89 @@
+"""Attacks on the connections, slots and memory of the HTTP port."""
+
+import socket
+import ssl
+from contextlib import ExitStack, suppress
+
+from odradek.testing.certificates import CertificateAuthority
+from tests.support.broker import BrokerProcess
+from tests.support.http_client import basic
+from tests.support.offsets import commit
+from tests.support.tenant_attacks.deployment import PASSWORD, TOPIC, Tenant, create_tls_context
+from tests.support.tenant_attacks.registry import Area, Evidence
+
+BODY_BYTES = 1_000_000
+
+
+def enable_https(node: BrokerProcess) -> None:
+    node.directory.mkdir(parents=True, exist_ok=True)
+    keystore = CertificateAuthority().issue_server().write_keystore(node.directory / "http.pem")
+    node.properties |= {
+        "odradek.http.ssl.enable": "true",
+        "listener.name.http.ssl.keystore.type": "PEM",
+        "listener.name.http.ssl.keystore.location": str(keystore),
+    }
+
+
+AREA = Area({"connection.failed.authentication.delay.ms": 2000}, configure=enable_https)
+
+
+def build_head(attacker: Tenant, line: str, body_bytes: int = 0) -> bytes:
+    return (
+        f"{line} HTTP/1.0\r\nAuthorization: {basic(attacker.user or 'unknown', PASSWORD)}\r\n"
+        f"Sec-Fetch-Site: same-origin\r\nContent-Length: {body_bytes}\r\n\r\n"
+    ).encode()
+
+
+def send_bursts(attacker: Tenant, data: bytes, count: int, *, uses_tls: bool = True) -> None:
+    """Repeatedly open connections, send the data on all of them, and wait until each is answered or closed."""
+    context = create_tls_context()
+
+    def send() -> None:
+        with ExitStack() as stack:
+            sockets: list[socket.socket] = []
+            for _ in range(count):
+                sock = attacker.open_socket(attacker.deployment.leader.http_port)
+                sockets.append(stack.enter_context(context.wrap_socket(sock) if uses_tls else sock))
+            for step in (lambda sock: sock.sendall(data), lambda sock: sock.recv(1)):
+                for sock in sockets:
+                    with suppress(OSError):
+                        step(sock)
+
+    attacker.repeat(send)
+
+
+@AREA.attack("http.connections", is_stranger=True)
+def leave_connections_idle(attacker: Tenant, maximum: int) -> None:
+    send_bursts(attacker, b"GET /", 2 * maximum, uses_tls=False)
+
+
+@AREA.attack("http.handshakes", is_stranger=True, evidence=Evidence.SLOTS)
+def abandon_handshakes(attacker: Tenant, maximum: int) -> None:
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        create_tls_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    send_bursts(attacker, hello.read(), 50, uses_tls=False)
+
+
+@AREA.attack("http.logins", is_stranger=True, evidence=Evidence.SLOTS)
+def guess_passwords(attacker: Tenant, maximum: int) -> None:
+    send_bursts(attacker, build_head(attacker, "GET /"), maximum + 5)
+
+
+@AREA.attack("http.body.bytes")
+def send_partial_forms(attacker: Tenant, maximum: int) -> None:
+    request = build_head(attacker, "POST /new-topic", BODY_BYTES) + bytes(BODY_BYTES // 100)
+    send_bursts(attacker, request, maximum // BODY_BYTES + 2)
+
+
+@AREA.attack("http.scrapes", is_stranger=True, evidence=Evidence.SLOTS)
+def scrape(attacker: Tenant, maximum: int) -> None:
+    send_bursts(attacker, b"GET /metrics HTTP/1.0\r\n\r\n", 5 * maximum)
+
+
+@AREA.attack("http.console.requests", evidence=Evidence.SLOTS)
+def request_pages(attacker: Tenant, maximum: int) -> None:
+    group = attacker.new_id()
+    commit(attacker.connect(attacker.deployment.group_coordinator), group, TOPIC, 0)
+    # This page sends several Kafka requests in sequence, so it lasts for many event loop iterations.
+    send_bursts(attacker, build_head(attacker, f"GET /groups/{group}/reset-offsets?strategy=latest"), 2 * maximum)
