@@ -9,14 +9,17 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from http.client import HTTPConnection
 from types import coroutine
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
+from odradek.broker.api.forwarding import RequestForwarder
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.cluster.controller import SharedController
 from odradek.broker.cluster.host import ClusterHosting
@@ -29,11 +32,13 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.broker.server import broker as broker_module
 from odradek.broker.server.handlers import build_routes
+from odradek.broker.web.console import FormPath, PagePath, pages
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.testing import EmbeddedBroker
 from tests.support import batches, sasl, wire
 from tests.support.acl_matrix import requests
 from tests.support.acl_matrix.requests import MISSING, OTHER, SCRATCH, TOPIC
+from tests.support.http_client import basic
 from tests.support.offsets import commit
 from tests.support.raw_client import RawClient, eventually
 
@@ -55,6 +60,7 @@ COUNTED_METHODS = {
     RemoteLogReader: ("read",),
 }
 """Work that may need neither a wait nor a task, unlike a call of a disk, a database, a store or another broker."""
+CONSOLE_FUNCTIONS = ((pages, "gather_issues"), (RequestForwarder, "_send_locally"), (RequestForwarder, "_send_to_peer"))
 
 
 class EffectCounter:
@@ -67,10 +73,13 @@ class EffectCounter:
         for owner, names in COUNTED_METHODS.items():
             for name in names:
                 patch.setattr(owner, name, self._count_calls(getattr(owner, name)))
+        for owner, name in CONSOLE_FUNCTIONS:
+            patch.setattr(owner, name, self._count_calls(getattr(owner, name), is_console=True))
 
-    def _count_calls(self, method: Callable[..., Any]) -> Callable[..., Any]:
+    def _count_calls(self, method: Callable[..., Any], is_console: bool = False) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            self.effects[method.__name__] += self._handler_thread == threading.get_ident()
+            if is_console or self._handler_thread == threading.get_ident():
+                self.effects[method.__name__] += 1
             return method(*args, **kwargs)
 
         return call
@@ -218,3 +227,33 @@ def test_denied_transactional_id_prevents_the_wait_for_an_allowed_partition(node
 def test_allowed_listing_refreshes_the_metadata(node: Node) -> None:
     with node.connect("owner") as client:
         assert node.counter.count(lambda: client.metadata(None))["refresh"] == 1
+
+
+def request_page(node: Node, user: str, path: str, form: str | None) -> tuple[int, Counter[str]]:
+    """Return the status and the effects of a GET request, or of a POST request if there is a form."""
+    headers = {"Authorization": basic(user, PASSWORD), "Accept": "text/html", "Sec-Fetch-Site": "same-origin"}
+    headers["Content-Type"] = "application/x-www-form-urlencoded"
+    node.counter.effects.clear()
+    with closing(HTTPConnection(urlsplit(node.broker.http_url).netloc, timeout=60)) as web:
+        web.request("GET" if form is None else "POST", path, form, headers)
+        return web.getresponse().status, +node.counter.effects
+
+
+@pytest.mark.parametrize("route", [route for route in (*PagePath, *FormPath) if "*" in route])
+def test_denied_page_has_no_effect(node: Node, route: str) -> None:
+    for name in (OTHER, MISSING):
+        for form in (None, "") if isinstance(route, FormPath) else (None,):
+            assert request_page(node, "observer", route.replace("*", name), form) == (404, {})
+    name = TOPIC if route.startswith("/topics") else requests.EMPTY_GROUP
+    status, effects = request_page(node, "observer", route.replace("*", name), None)
+    assert (status, bool(effects)) in ((200, True), (403, False))
+
+
+def test_denied_action_stays_on_the_broker_that_authorizes_it(node: Node) -> None:
+    with node.connect("admin") as admin:
+        assignments = [{"broker_ids": [len(admin.metadata([]).brokers)]}]
+        grown = {"name": TOPIC, "count": 3, "assignments": assignments}
+        assert not admin.request("create_partitions", 3, topics=[grown], **requests.TIMEOUT).results[0].error_code
+    form = f"name={MISSING}&partition=2&confirmation={TOPIC}&topic_id={node.topic_ids[TOPIC].hex()}"
+    for route in (FormPath.NEW_TOPIC, FormPath.DELETE_TOPIC, FormPath.PRODUCE):
+        assert request_page(node, "observer", route.replace("*", TOPIC), form) == (422, {"_send_locally": 1})

@@ -11,6 +11,7 @@ import os.path
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ, Permission
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath, resources
 from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
@@ -35,6 +36,12 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
 _OVERVIEW_TEMPLATES = ("overview.html", "base.html", "macros.html", "problems.html")
+_FURTHER_PERMISSIONS: dict[str, Permission] = {
+    PagePath.RECORD: TOPIC_READ,
+    PagePath.RETENTION: TOPIC_DESCRIBE_CONFIGS,
+    FormPath.SETTINGS: TOPIC_DESCRIBE_CONFIGS,
+}
+"""What a page needs besides DESCRIBE on its topic or group."""
 
 
 class ConsolePages:
@@ -103,7 +110,8 @@ class ConsolePages:
         if request.route in self._assets:
             return self._assets[request.route]
         page = self._create_context(request, *map(decode_path_segment, request.path_arguments))
-        if request.method != "POST" and request.route != PagePath.RECORDS:  # which may be refreshed every second
+        # The records page may be refreshed every second.
+        if request.method != "POST" and request.route != PagePath.RECORDS and _is_allowed(page):
             await gather_issues(page)
         result = await self._pages[request.route](page)
         return result if isinstance(result, HttpResponse) else await self._render(request, result)
@@ -145,6 +153,17 @@ class ConsolePages:
                 recent_logs=components.recent_logs.newest_first(),
             )
         return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
+
+
+def _is_allowed(page: PageContext) -> bool:
+    """Return False if the page's handler will deny it, so that nothing is gathered for it."""
+    route, user = page.request.route, page.user
+    if "*" not in route:
+        return True
+    if route == PagePath.RECORD and not user.has_data_access:
+        return False
+    describe = GROUP_DESCRIBE if route.startswith(PagePath.GROUP) else TOPIC_DESCRIBE
+    return all(user.is_authorized(each, page.name) for each in (describe, _FURTHER_PERMISSIONS.get(route, describe)))
 
 
 def _read_asset(path: str) -> bytes:

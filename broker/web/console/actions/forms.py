@@ -136,7 +136,7 @@ async def send_action(
         request: The Kafka request.
         get_results: Returns the parts of the response that have an error code.
         details: Fields for the log. They must not contain record contents.
-        node_id: The broker to send the request to; None for this one.
+        node_id: The broker to send the request to; None for this one, which also denies and audits a forbidden action.
 
     Returns:
         The response, which has no errors.

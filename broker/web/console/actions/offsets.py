@@ -18,7 +18,7 @@ from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.offset_reset import NoCommittedOffset, OffsetReset
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.security.acl import GROUP_READ, TOPIC_DESCRIBE, TOPIC_READ
+from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.web.console.actions.forms import (
     INT32_MAX,
     INT64_MAX,
@@ -76,6 +76,8 @@ class OffsetChange(NamedTuple):
 
 async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /groups/ID/reset-offsets."""
+    if not page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
+        raise HttpError("404 Not Found", "group not found")
     form, group = await read_form(page), await _describe_group(page)
     denial = find_denial(page, GROUP_READ, page.name)
     changes: list[OffsetChange] = []
@@ -270,5 +272,6 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
         "partitions": str(len(changes)),
         "offsets": ",".join(f"{row.topic}-{row.partition}:{row.new}" for row in changes[:_MAX_LOGGED_OFFSETS]),
     }
-    await send_action(page, "reset_offsets", request, get_results, details=details, node_id=group.coordinator_id)
+    node_id = group.coordinator_id if page.user.is_authorized(GROUP_READ, page.name) else None
+    await send_action(page, "reset_offsets", request, get_results, details=details, node_id=node_id)
     return redirect("groups", page.name)

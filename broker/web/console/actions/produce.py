@@ -36,13 +36,14 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms))
+        may_write = page.user.is_authorized(TOPIC_WRITE, topic.name)
         response = await send_action(
             page,
             "produce",
             build_produce(topic.name, {partition: batch}, timeout_ms=REQUEST_TIMEOUT_MS, topic_id=topic.topic_id),
             parse_produce,
             details={"topic": topic.name, "partition": str(partition)},
-            node_id=page.client.find_leader(topic.name, partition),
+            node_id=page.client.find_leader(topic.name, partition) if may_write else None,
         )
         offset = parse_produce(response)[0].base_offset
         return redirect("topics", topic.name, "produce", produced_partition=partition, produced_offset=offset)

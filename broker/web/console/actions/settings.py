@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from odradek.broker.client.requests import TOPIC_RESOURCE, build_alter_configs, build_describe_configs
-from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.forms import (
     INT64_MAX,
     FormError,
@@ -91,7 +91,8 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /topics/NAME/settings. With the parameter `setting`, it is the form for that setting."""
     topic, form = require_topic(page), await read_form(page)
     denial = find_denial(page, TOPIC_ALTER_CONFIGS, topic.name)
-    settings = await describe_settings(page)
+    is_describable = page.user.is_authorized(TOPIC_DESCRIBE_CONFIGS, topic.name, is_audited=True)
+    settings = await describe_settings(page) if is_describable else None
     if settings is None:
         reason = f"{page.user.principal} needs the DESCRIBE_CONFIGS permission on the topic {topic.name} for this."
         return page.page("settings.html", name=topic.name, settings=None, denial=reason)._replace(
