@@ -83,15 +83,16 @@ def create_remote_topic(attacker: Tenant, partition_count: int) -> str:
 
 @AREA.attack("remote.downloads", evidence=Evidence.SLOTS)
 def fetch_remote_segments(attacker: Tenant, maximum: int) -> None:
-    count = int(attacker.deployment.leader.properties.get(MAX_PENDING_KEY, 100)) + 2
-    topic = create_remote_topic(attacker, count)
+    count = int(attacker.deployment.leader.properties.get(MAX_PENDING_KEY, 100)) + 4
+    client, topic = attacker.connect(), create_remote_topic(attacker, count)
     for partition in range(count):
         topics = [{"topic": topic, "partitions": [fetch_row(partition, 0)]}]
-        attacker.connect().send("fetch", 11, **fetch_values(topics, version=11, max_wait_ms=60_000))
+        attacker.flood([client.frame("fetch", 11, **fetch_values(topics, version=11))[1]], pause_s=0.5)
 
 
 @AREA.attack("remote.searches", evidence=Evidence.SLOTS)
 def search_remote_segments(attacker: Tenant, maximum: int) -> None:
-    topics = [{"name": create_remote_topic(attacker, 1), "partitions": [{"partition_index": 0, "timestamp": 0}]}]
-    for _ in range(2 * maximum):
+    partitions = [{"partition_index": index, "timestamp": 0} for index in range(3)]
+    topics = [{"name": create_remote_topic(attacker, len(partitions)), "partitions": partitions}]
+    for _ in range(maximum):
         attacker.connect().send("list_offsets", 5, replica_id=-1, topics=topics)
