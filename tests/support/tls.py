@@ -6,6 +6,11 @@ from odradek.broker.security.tls import create_client_context
 from odradek.testing.certificates import CertificateAuthority, Identity
 from tests.support.raw_client import RawClient
 
+PROVIDERS = {"config.providers": "file,dir,env"} | {
+    f"config.providers.{alias}.class": f"org.apache.kafka.common.config.provider.{name}ConfigProvider"
+    for alias, name in (("file", "File"), ("dir", "Directory"), ("env", "EnvVar"))
+}
+
 
 def store_properties(directory: Path, authority: CertificateAuthority) -> dict[str, str]:
     """Write a broker's PEM keystore and truststore, and return their properties."""

@@ -10,6 +10,7 @@ Example:
 
 from __future__ import annotations
 
+import os
 import sys
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
@@ -21,7 +22,8 @@ from odradek.broker.client.errors import ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.config.errors import InvalidConfig
-from odradek.config.sources import read_properties
+from odradek.config.providers import resolve_variables
+from odradek.config.sources import SourcedValue, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
 SECURITY_PREFIXES = ("security.", "ssl.", "sasl.")
@@ -67,13 +69,13 @@ def open_client(
     Args:
         options: Parsed options, including those from `add_connection_options`.
         defaults: Values for properties that are not set. None uses the client defaults.
-        properties: Client properties. None reads them from the --command-config file.
+        properties: The result of `load_client_properties`. None loads the --command-config file.
 
     Raises:
         CommandError: The client configuration is unreadable or invalid, or the `with` block raised a ClientError.
     """
     if properties is None:
-        properties = read_property_file(options.command_config)
+        properties = load_client_properties(options.command_config)
     for warning in _check_security_keys(properties) if properties else ():
         print(f"odradek: warning: {warning}", file=sys.stderr)
     try:
@@ -86,6 +88,25 @@ def open_client(
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def load_client_properties(path: str | None, overrides: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return a command's client properties, with the variables of config providers replaced.
+
+    Args:
+        path: The --command-config file, if any.
+        overrides: Properties from the command line, which take precedence.
+
+    Raises:
+        CommandError: The file cannot be read, or a variable cannot be resolved.
+    """
+    try:
+        values = {} if path is None else dict(read_properties(path))
+        values |= {name: SourcedValue(text, "command line") for name, text in (overrides or {}).items()}
+        resolved = resolve_variables(values, os.environ)
+    except InvalidConfig as error:
+        raise CommandError(error.message) from error
+    return {name: value.text.strip() for name, value in resolved.items()}
 
 
 def _check_security_keys(properties: Mapping[str, str]) -> Iterator[str]:
@@ -117,7 +138,7 @@ def _check_security_keys(properties: Mapping[str, str]) -> Iterator[str]:
 
 
 def read_property_file(path: str | None, *, trim: bool = True) -> dict[str, str]:
-    """Read a Java properties file.
+    """Read a Java properties file as it is written. Client properties need `load_client_properties`.
 
     Args:
         path: The file to read, or None if the user did not specify one.

@@ -32,7 +32,12 @@ from odradek.broker.client.consumer import (
 )
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    load_client_properties,
+    open_client,
+    read_property_file,
+)
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import write_stdout_bytes
@@ -292,10 +297,9 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
     """Parse and validate the arguments, raising CommandError if they are invalid."""
     parser = build_parser()
     options = parser.parse_args(arguments)
-    properties = {
-        **read_property_file(options.command_config),
-        **parse_key_values("--command-property", options.command_property),
-    }
+    properties = load_client_properties(
+        options.command_config, parse_key_values("--command-property", options.command_property)
+    )
     group_id = _resolve_group_id(parser, options, properties)
     _validate_options(parser, options, group_id)
     config = ConsoleConsumerConfig(

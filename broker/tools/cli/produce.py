@@ -22,7 +22,12 @@ from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.producer import ProducerRecord, TopicProducer, TopicProducerConfig
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    load_client_properties,
+    open_client,
+    read_property_file,
+)
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_json
@@ -310,8 +315,9 @@ def _producer_properties(options: Namespace) -> dict[str, str]:
         "retries": options.message_send_max_retries,
     }
     return {
-        **read_property_file(options.command_config),
-        **parse_key_values("--command-property", options.command_property),
+        **load_client_properties(
+            options.command_config, parse_key_values("--command-property", options.command_property)
+        ),
         **{name: str(value) for name, value in overrides.items() if value is not None},
     }
 

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.loader import find_metadata_dir, metadata_log_path, open_dedicated_dir
 from odradek.broker.metadata.log import Voter, format_metadata_dir
+from odradek.broker.tools.cli.broker_options import resolve_broker_config
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option
 from odradek.broker.tools.cli.output import print_lines
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
-from odradek.config.loader import load_config
 from odradek.config.views import BrokerConfig
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
@@ -43,8 +43,11 @@ def run(arguments: Sequence[str]) -> int:
         raise CommandError(f"{options.action} requires --config")
     if options.action == "format" and options.cluster_id is None:
         raise CommandError("format requires --cluster-id")
+    resolver = resolve_broker_config(
+        Namespace(properties=options.config, override=[], defaults=None), print_warnings=False
+    )
     try:
-        config = build_broker_config(load_config(options.config, {}, []).resolver)
+        config = build_broker_config(resolver)
         return _format_log_dirs(config, options) if options.action == "format" else _print_info(config)
     except (StorageError, InvalidConfig, OSError) as error:
         raise CommandError(str(error)) from error
