@@ -1,20 +1,22 @@
-"""Config providers, which replace `${provider:path:key}` and `${provider:key}` variables in the static config.
+"""Config providers, which replace `${provider:path:key}` and `${provider:key}` variables in broker and client configs.
 
 Kafka's three built-in providers are supported (KIP-297, KIP-421, KIP-887, KIP-993). Unlike in Kafka, a variable that
-its provider cannot resolve is an error, because its text would otherwise become the password. Dynamic configs are never
-resolved, because a client could then read the broker's files and environment.
+its provider cannot resolve is an error, because its text would otherwise become the password. Dynamic configs may use
+variables only for TLS secrets, because a client could otherwise read the broker's files and environment.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path  # noqa: TID251 - process set-up
 
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.sources import ConfigLayer, SourcedValue, read_properties
+
+MAX_FILE_BYTES = 16 * 1024 * 1024
 
 _VARIABLE = re.compile(r"\$\{([^}:]*):(?:([^}:]*):)?([^}]*)\}")
 _PACKAGE = "org.apache.kafka.common.config.provider."
@@ -28,11 +30,51 @@ def has_variable(text: str) -> bool:
     return any(":" in part.partition("${")[2] for part in text.split("}")[:-1])
 
 
+def is_variable(text: str) -> bool:
+    """Return whether a value is one variable and nothing else."""
+    return _VARIABLE.fullmatch(text.strip()) is not None
+
+
+class ConfigProviders:
+    """The providers that a config lists in `config.providers`.
+
+    Args:
+        values: The config, before or after its variables were replaced.
+        environ: The environment variables that EnvVarConfigProvider reads.
+
+    Raises:
+        InvalidConfig: A provider is not supported.
+    """
+
+    def __init__(self, values: ConfigLayer, environ: Mapping[str, str]) -> None:
+        texts = {name: value.template or value.text for name, value in values.items()}
+        aliases = (alias.strip() for alias in texts.get("config.providers", "").split(","))
+        self._providers = {alias: _create_provider(alias, texts, environ) for alias in aliases if alias}
+
+    def resolve(self, name: str, value: SourcedValue) -> SourcedValue:
+        """Replace the variables of these providers in the value of a key, or raise InvalidConfig. Blocks on disk."""
+
+        def replace(match: re.Match[str]) -> str:
+            alias, path, key = match.groups("")
+            if alias not in self._providers:
+                return match[0]
+            try:
+                text = self._providers[alias](path, key)
+                if text is None:
+                    raise InvalidConfig("it does not exist, or the provider's parameters do not allow it")
+            except InvalidConfig as error:
+                raise InvalidConfig(f"Cannot resolve {match[0]} in {name} ({value.origin}): {error}") from None
+            return text
+
+        resolved = _VARIABLE.sub(replace, value.text)
+        return value if resolved == value.text else SourcedValue(resolved, value.origin, template=value.text)
+
+
 def resolve_variables(values: ConfigLayer, environ: Mapping[str, str]) -> dict[str, SourcedValue]:
     """Replace the variables of the providers in `config.providers`. Blocks on disk.
 
     Args:
-        values: The static config.
+        values: A broker's static config, or client properties.
         environ: The environment variables that EnvVarConfigProvider reads.
 
     Returns:
@@ -41,25 +83,8 @@ def resolve_variables(values: ConfigLayer, environ: Mapping[str, str]) -> dict[s
     Raises:
         InvalidConfig: A provider is not supported, or it cannot resolve a variable.
     """
-    texts = {name: value.text for name, value in values.items()}
-    aliases = (alias.strip() for alias in texts.get("config.providers", "").split(","))
-    providers = {alias: _create_provider(alias, texts, environ) for alias in aliases if alias}
-
-    def replace(name: str, match: re.Match[str]) -> str:
-        alias, path, key = match.groups("")
-        if alias not in providers:
-            return match[0]
-        try:
-            text = providers[alias](path, key)
-            if text is None:
-                raise InvalidConfig("it does not exist, or the provider's parameters do not allow it")
-        except InvalidConfig as error:
-            raise InvalidConfig(f"Cannot resolve {match[0]} in {name} ({values[name].origin}): {error}") from None
-        return text
-
-    return {
-        name: value._replace(text=_VARIABLE.sub(partial(replace, name), value.text)) for name, value in values.items()
-    }
+    providers = ConfigProviders(values, environ)
+    return {name: providers.resolve(name, value) for name, value in values.items()}
 
 
 def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str, str]) -> _Provider:
@@ -90,16 +115,28 @@ def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str,
     return provide
 
 
+def _has_content(path: Path) -> bool:
+    """Return whether a file is not empty. Raise InvalidConfig if reading it might never end, as with a pipe."""
+    try:
+        status = path.stat()
+    except (OSError, ValueError) as error:
+        raise InvalidConfig(getattr(error, "strerror", "invalid path")) from None
+    if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_FILE_BYTES:
+        raise InvalidConfig(f"it is not a regular file of at most {MAX_FILE_BYTES} bytes")
+    return status.st_size > 0  # the endless files in /proc also have size 0
+
+
 def _read_property(path: str, key: str) -> str | None:
-    value = read_properties(path, trim=False).get(key)
+    value = read_properties(path, trim=False).get(key) if _has_content(Path(path)) else None
     return None if value is None else value.text
 
 
 def _read_file(directory: str, name: str) -> str | None:
     if os.sep in name:
         return None
+    path = Path(directory, name)
     try:
-        return Path(directory, name).read_bytes().decode()
+        return path.read_bytes().decode() if _has_content(path) else ""
     except OSError as error:
         raise InvalidConfig(str(error.strerror)) from None
     except UnicodeDecodeError:

@@ -26,6 +26,8 @@ class SourcedValue(NamedTuple):
 
     text: str
     origin: str
+    template: str | None = None
+    """The value as it was written, if a config provider has replaced a variable in it."""
 
 
 ConfigLayer = Mapping[str, SourcedValue]

@@ -30,7 +30,7 @@ from odradek.config.keys import (
 from odradek.config.keys.security import KEYS as SECURITY_KEYS
 from odradek.config.keys.security import SASL_KEYS
 from odradek.config.listeners import LOOPBACK_NAME, parse_listeners
-from odradek.config.providers import has_variable
+from odradek.config.providers import has_variable, is_variable
 from odradek.config.resolver import ConfigResolver, ConfigSource
 
 _DEDUPE_BUFFER_MIN_BYTES = 1024 * 1024
@@ -598,9 +598,14 @@ def check_sasl_keys_are_static(names: Iterable[str], resolver: ConfigResolver) -
 
 def _normalize_broker_value(name: str, text: str) -> str:
     _check_value_size(name, text)
-    if has_variable(text):
-        raise InvalidConfig(f"{name} contains a config provider variable, which only the static config may use")
     config_key = find_broker_key(name)
+    # A client must not see the result. Errors quote paths, and text around a variable could embed it in a certificate.
+    is_tls_secret = config_key is not None and config_key.is_sensitive and config_key.name.startswith("ssl.")
+    if has_variable(text) and not (is_tls_secret and is_variable(text)):
+        raise InvalidConfig(
+            f"{name} contains a config provider variable; in a dynamic config, a variable must be the whole value of "
+            "an ssl.* key, certificate or password"
+        )
     if config_key is None:
         return text
     _validate_broker_value(name, config_key, text)

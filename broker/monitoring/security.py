@@ -5,7 +5,6 @@ Imported only by a broker that uses one of them.
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -70,12 +69,7 @@ class BrokerSecurity:
 
     def get_https_listener(self) -> TlsListener | None:
         """Return the HTTP server's current TLS settings, or None if there are none."""
-        listener = self.tls.get(HTTP_LISTENER_NAME) if self.uses_https else None
-        if listener is None:
-            return None
-        if listener.context.verify_mode == ssl.CERT_REQUIRED:  # probes have no certificate, so the login checks for it
-            listener.context.verify_mode = ssl.CERT_OPTIONAL
-        return listener
+        return self.tls.get(HTTP_LISTENER_NAME) if self.uses_https else None
 
     def map_certificate(self, certificate: bytes) -> str:
         """Return the principal of an HTTP client's verified DER certificate, or raise AuthenticationError."""

@@ -15,6 +15,8 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Any
 
+from OpenSSL import SSL
+
 from odradek import _platform
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import RequestMemory
@@ -25,9 +27,9 @@ from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.errors import describe_error
 from odradek.broker.security.principal import NoMatchingRule
 from odradek.broker.security.tls_listeners import TlsListener, TlsListeners
+from odradek.broker.security.tls_server import MAX_PLAINTEXT_BYTES, TlsSession
 
 RECORD_HEADER_BYTES = 5
-MAX_PLAINTEXT_BYTES = 16 * 1024
 MAX_RECORD_BYTES = RECORD_HEADER_BYTES + MAX_PLAINTEXT_BYTES + 2048
 CHUNK_BYTES = 256 * 1024
 """The most that one call receives or encrypts, which takes about one time slice."""
@@ -68,6 +70,7 @@ class TlsAcceptor:
         self.timeout_ms = timeout_ms
         self.failure_delay_ms = failure_delay_ms
         self.buffer = memoryview(bytearray(MAX_RECORD_BYTES + CHUNK_BYTES))
+        self.send_buffer = memoryview(bytearray(2 * CHUNK_BYTES))  # suffices for the smallest negotiable records
         # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
         self.first_steps = asyncio.Semaphore(min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1))
         self.handshakes: dict[TlsTransport, asyncio.Timeout] = {}  # those with OpenSSL state, oldest first
@@ -80,7 +83,7 @@ class TlsAcceptor:
 class TlsTransport:
     """The server side of a TLS connection, which implements `Transport`."""
 
-    _ssl: ssl.SSLObject  # created by the first step of the handshake
+    _ssl: TlsSession  # created by the first step of the handshake
 
     def __init__(self, acceptor: TlsAcceptor, sock: socket.socket, memory: RequestMemory) -> None:
         self.socket = sock
@@ -89,12 +92,12 @@ class TlsTransport:
         self._memory = memory  # what `_buffered_bytes` counts towards
         self._connection: Connection | None = None
         self._loop = asyncio.get_running_loop()
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ciphertext = _EMPTY  # received, but not yet passed to OpenSSL
         self._buffered_bytes = 0  # size of the allocation that `_ciphertext` is a view of
         self._has_plaintext = False  # whether OpenSSL holds the rest of a record
         self._is_at_eof = False
         self._control_records = 0
+        self._control_output = b""  # the responses to control records, which precede the next data
         self._unsent = _EMPTY  # ciphertext that the socket has not accepted
         self._unreported_bytes = 0  # size of the plaintext of the incomplete send
         self._reader: Callable[[], None] | None = None
@@ -132,11 +135,11 @@ class TlsTransport:
                 await self._negotiate(lambda: listener, deadline, first_steps)
         except ssl.SSLError:
             with suppress(OSError):
-                self.socket.send(self._outgoing.read())
+                self.socket.send(self._ssl.read_output())
             raise
         finally:
             self._acceptor.handshakes.pop(self, None)
-        return self._ssl.getpeercert(binary_form=True)
+        return self._ssl.get_client_certificate()
 
     async def _run_handshake(self, connection: Connection) -> None:
         context = connection.context
@@ -153,7 +156,7 @@ class TlsTransport:
                 acceptor.audit.record_failed_login(listener=name, mechanism="SSL", host=host, reason=reason)
             if isinstance(failure, ssl.SSLError | NoMatchingRule):
                 with suppress(OSError):
-                    self.socket.send(self._outgoing.read())
+                    self.socket.send(self._ssl.read_output())
                 self._discard_openssl_state()
                 await asyncio.sleep(acceptor.failure_delay_ms / 1000)
         else:
@@ -170,7 +173,6 @@ class TlsTransport:
 
     def _discard_openssl_state(self) -> None:
         self._acceptor.handshakes.pop(self, None)
-        self._incoming = self._outgoing = ssl.MemoryBIO()
         vars(self).pop("_ssl", None)
 
     async def _negotiate(
@@ -196,10 +198,10 @@ class TlsTransport:
                     oldest.reschedule(0)
             acceptor.handshakes[self] = deadline
             listener = get_listener()
-            self._ssl = listener.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._ssl = TlsSession(listener.context)
             is_complete = await self._run_step()
         while True:
-            output = memoryview(self._outgoing.read())
+            output = memoryview(self._ssl.read_output())
             while output:
                 try:
                     output = output[self.socket.send(output) :]
@@ -211,7 +213,7 @@ class TlsTransport:
             is_complete = await self._run_step()
 
     async def _find_principal(self, listener: TlsListener) -> str | None:
-        if listener.principal_mapper is None or (certificate := self._ssl.getpeercert(binary_form=True)) is None:
+        if listener.principal_mapper is None or (certificate := self._ssl.get_client_certificate()) is None:
             return None
         return await self._acceptor.run_in_executor(partial(listener.principal_mapper.get_principal, certificate))
 
@@ -250,15 +252,12 @@ class TlsTransport:
         def step() -> tuple[bool, int] | ssl.SSLError:
             position = 0
             while end := _find_record_end(data, position):
-                self._incoming.write(data[position:end])
-                position = end
                 try:
-                    self._ssl.do_handshake()
-                except ssl.SSLWantReadError:
-                    continue
+                    if self._ssl.continue_handshake(data[position:end]):
+                        return True, end
                 except ssl.SSLError as error:  # if it were raised after a disconnect, the executor would log an error
                     return error
-                return True, position
+                position = end
             return False, position
 
         outcome = await self._acceptor.run_in_executor(step)
@@ -336,23 +335,23 @@ class TlsTransport:
     def _decrypt(self, data: memoryview, target: memoryview) -> tuple[int, int]:
         """Return the number of bytes taken from `data` and the number written to `target`."""
         position = filled = 0
-        size = len(target)
+        session, size = self._ssl, len(target)
         for _ in range(MAX_RECORDS_PER_READ):
             if self._has_plaintext:
-                self._has_plaintext = False
+                record, self._has_plaintext = _EMPTY, False
             elif end := _find_record_end(data, position):
-                self._incoming.write(data[position:end])
-                position = end
+                record, position = data[position:end], end
             else:
                 break
             try:
-                count: int = self._ssl.read(size - filled, target[filled:])  # type: ignore[assignment]
-            except ssl.SSLWantReadError:
+                count = session.decrypt(record, target[filled:])
+            except SSL.WantReadError:
+                self._control_output += session.read_output()
                 self._control_records += 1
-                if self._control_records <= MAX_CONTROL_RECORDS and self._outgoing.pending < MAX_PLAINTEXT_BYTES:
+                if self._control_records <= MAX_CONTROL_RECORDS and len(self._control_output) < MAX_PLAINTEXT_BYTES:
                     continue
                 count = 0
-            except ssl.SSLError:
+            except SSL.Error:
                 count = 0
             if not count:
                 self._is_at_eof = True
@@ -361,7 +360,7 @@ class TlsTransport:
                 self._control_records -= 1
             filled += count
             if filled == size:
-                self._has_plaintext = self._ssl.pending() > 0
+                self._has_plaintext = session.pending() > 0
                 break
         return position, filled
 
@@ -372,19 +371,18 @@ class TlsTransport:
         if self.unsent_bytes:
             return self._finish_send()
         view = memoryview(data)[:CHUNK_BYTES]
-        records = []
-        for start in range(0, len(view), MAX_PLAINTEXT_BYTES):
-            self._ssl.write(view[start : start + MAX_PLAINTEXT_BYTES])
-            records.append(self._outgoing.read())
+        buffer = self._acceptor.send_buffer
+        records = buffer[: self._ssl.encrypt(view, buffer)]
+        if self._control_output:
+            records, self._control_output = memoryview(self._control_output + records), b""
         try:
-            sent_bytes = self.socket.sendmsg(records, (), flags)
+            sent_bytes = self.socket.send(records, flags)
         except BlockingIOError:
             sent_bytes = 0
-        size = sum(map(len, records))
-        if sent_bytes == size:
+        if sent_bytes == len(records):
             return len(view)
-        self._unsent = memoryview(b"".join(records))[sent_bytes:]
-        self.unsent_bytes, self._unreported_bytes = size, len(view)
+        self._unsent = memoryview(bytes(records))[sent_bytes:]
+        self.unsent_bytes, self._unreported_bytes = len(records), len(view)
         raise BlockingIOError
 
     def _finish_send(self) -> int:
@@ -414,11 +412,11 @@ class TlsTransport:
         if self._handshake is not None:
             self._handshake.cancel()
         elif hasattr(self, "_ssl"):
-            with suppress(ssl.SSLError):
-                self._ssl.unwrap()
+            with suppress(SSL.Error):
+                self._ssl.shutdown()
             if not self.unsent_bytes:
                 with suppress(OSError):
-                    self.socket.send(self._outgoing.read())
+                    self.socket.send(self._control_output + self._ssl.read_output())
             self._discard_openssl_state()
         self._unsent, self.unsent_bytes = _EMPTY, 0
         self.socket.close()

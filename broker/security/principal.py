@@ -40,13 +40,18 @@ class NoMatchingRule(Exception):
     """A certificate has no principal."""
 
 
+def read_subject(certificate: bytes) -> bytes:
+    """Return the subject of a DER certificate, still encoded."""
+    fields = _split(_split(certificate)[0])
+    return fields[5 if fields[0][0] == _VERSION_TAG else 4]
+
+
 def format_subject(certificate: bytes) -> str:
     """Return the subject of a DER certificate in RFC 2253 format, like Java's X500Principal.getName.
 
     An attribute without a keyword, such as emailAddress, is written as its OID and the hexadecimal DER of its value.
     """
-    fields = _split(_split(certificate)[0])
-    subject = fields[5 if fields[0][0] == _VERSION_TAG else 4]
+    subject = read_subject(certificate)
     return ",".join("+".join(map(_format_attribute, _split(rdn, _SET))) for rdn in reversed(_split(subject)))
 
 

@@ -1,4 +1,4 @@
-"""Creation of TLS contexts from Kafka's ssl.* settings, for the broker, its HTTP server and its clients.
+"""Kafka's ssl.* settings, and the TLS contexts of clients. See `tls_server` for those of listeners.
 
 Settings are passed as a mapping without listener prefixes. Values are parsed or as written in a properties file, and
 missing keys have Kafka's defaults. Creating a context reads files, so it must not run on the event loop.
@@ -10,6 +10,7 @@ import re
 import secrets
 import ssl
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from odradek import _platform
@@ -35,10 +36,31 @@ _JAVA_SETTINGS: dict[str, tuple[str, ...]] = {
 }
 
 _VERSIONS = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
-_VERIFY_MODES = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 _TLS13_SUITES = ("TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_128_GCM_SHA256")  # OpenSSL's order
-_TLS12_SUITE = re.compile(r"TLS_(ECDHE_ECDSA|ECDHE_RSA|DHE_RSA|RSA)_WITH_((?:AES|CHACHA20)_\w+)")
+_TLS12_SUITE = re.compile(
+    r"TLS_(ECDHE_ECDSA|ECDHE_RSA|DHE_RSA|RSA)_WITH_"
+    r"(AES_128_GCM_SHA256|AES_256_GCM_SHA384|AES_(?:128|256)_(?:CBC_SHA(?:256|384)?|CCM)|CHACHA20_POLY1305_SHA256)"
+)
 _DEFAULT_TLS12_CIPHERS = "ECDHE+AES128+AESGCM:ECDHE+AESGCM:ECDHE+CHACHA20:ECDHE+AES+SHA256:ECDHE+AES+SHA384"
+
+
+@dataclass(frozen=True)
+class TlsSettings:
+    """The loaded stores and the enabled algorithms.
+
+    Attributes:
+        keys: The entries of the keystore.
+        trusted_certificates: The certificates of the truststore.
+        versions: The enabled versions that have a cipher suite; at least one.
+        tls12_ciphers: An OpenSSL cipher list.
+        tls13_suites: The names of the TLS 1.3 suites, in order of preference.
+    """
+
+    keys: list[KeyEntry]
+    trusted_certificates: list[Certificate]
+    versions: frozenset[ssl.TLSVersion]
+    tls12_ciphers: str
+    tls13_suites: tuple[str, ...]
 
 
 class _CipherCheck:
@@ -60,111 +82,85 @@ class _CheckedObject(_CipherCheck, ssl.SSLObject):
 
 
 class TlsContext(ssl.SSLContext):
-    """An SSLContext that remembers its certificates.
-
-    Attributes:
-        certificates: The certificate chains of the keystore.
-        trusted_certificates: The certificates of the truststore.
-        tls13_suites: The TLS 1.3 cipher suites with which a handshake may end.
-    """
+    """A client context whose TLS 1.3 handshakes must end with one of `tls13_suites`."""
 
     sslsocket_class = _CheckedSocket
     sslobject_class = _CheckedObject
-    certificates: list[Certificate]
-    trusted_certificates: list[Certificate]
-    tls13_suites: tuple[str, ...] = _TLS13_SUITES
+    tls13_suites: tuple[str, ...]
 
 
-def create_server_context(config: Mapping[str, Any]) -> TlsContext:
-    """Create the context of a TLS server. It refuses renegotiation and issues no session tickets.
-
-    Args:
-        config: The ssl.* settings. A keystore is required, and ssl.client.auth requires a truststore.
+def load_settings(config: Mapping[str, Any]) -> TlsSettings:
+    """Check the ssl.* settings and load their stores. Obsolete or unknown versions and suites stay disabled.
 
     Raises:
         InvalidSslConfig: A setting cannot be honoured, or a store cannot be loaded.
     """
-    context = _create_context(ssl.PROTOCOL_TLS_SERVER, config)
-    client_auth = (config.get("ssl.client.auth") or "none").lower()
-    if client_auth not in _VERIFY_MODES:
-        raise InvalidSslConfig("ssl.client.auth must be required, requested or none")
-    if not context.certificates:
-        raise InvalidSslConfig("TLS needs ssl.keystore.location, or ssl.keystore.key and its certificate chain")
-    if client_auth != "none" and not context.trusted_certificates:
-        # Java would fall back to its own list of public authorities, so that their customers could log in.
-        raise InvalidSslConfig(f"ssl.client.auth={client_auth} needs ssl.truststore.location or .certificates")
-    context.verify_mode = _VERIFY_MODES[client_auth]
-    context.options |= ssl.OP_NO_TICKET
-    context.num_tickets = 0
-    return context
+    for key, supported in _JAVA_SETTINGS.items():
+        if (value := config.get(key)) and value.lower() not in supported:
+            raise InvalidSslConfig(f"{key}={value} is not supported")
+    versions = set(_get_list(config, "ssl.enabled.protocols") or _VERSIONS) & set(_VERSIONS)
+    if not versions:
+        raise InvalidSslConfig("ssl.enabled.protocols must include TLSv1.2 or TLSv1.3")
+    suites = _get_list(config, "ssl.cipher.suites")
+    tls12_ciphers = ":".join(filter(None, map(_to_openssl_name, suites)))
+    tls13_suites = tuple(suite for suite in suites or _TLS13_SUITES if suite in _TLS13_SUITES)
+    if suites and not tls12_ciphers:
+        versions.discard("TLSv1.2")
+    if not tls13_suites:
+        versions.discard("TLSv1.3")
+    if not versions:
+        raise InvalidSslConfig("ssl.cipher.suites has no supported suite for the versions in ssl.enabled.protocols")
+    return TlsSettings(
+        keys=load_keystore(config),
+        trusted_certificates=load_truststore(config),
+        versions=frozenset(_VERSIONS[name] for name in versions),
+        tls12_ciphers=f"{tls12_ciphers or _DEFAULT_TLS12_CIPHERS}:@SECLEVEL=2",
+        tls13_suites=tls13_suites,
+    )
 
 
-def create_client_context(config: Mapping[str, Any]) -> TlsContext:
+def create_client_context(config: Mapping[str, Any], settings: TlsSettings | None = None) -> TlsContext:
     """Create the context of a TLS client.
 
     Args:
         config: The ssl.* settings. Without a truststore, the system's authorities are trusted. An empty
             ssl.endpoint.identification.algorithm disables the host name check.
+        settings: The result of `load_settings`, if the stores have already been loaded.
 
     Raises:
         InvalidSslConfig: A setting cannot be honoured, or a store cannot be loaded.
     """
-    context = _create_context(ssl.PROTOCOL_TLS_CLIENT, config)
-    context.check_hostname = config.get("ssl.endpoint.identification.algorithm") != ""
-    if not context.trusted_certificates:
-        context.load_default_certs()
-    return context
-
-
-def _create_context(protocol: ssl._SSLMethod, config: Mapping[str, Any]) -> TlsContext:
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    for key, supported in _JAVA_SETTINGS.items():
-        if (value := config.get(key)) and value.lower() not in supported:
-            raise InvalidSslConfig(f"{key}={value} is not supported")
-    context = TlsContext(protocol)
+    settings = settings or load_settings(config)
+    versions = settings.versions
+    # A server that selects OpenSSL's first suite would fail the check of TLS 1.3 suites, so prefer TLS 1.2.
+    if config.get("ssl.protocol") == "TLSv1.2" or (len(versions) > 1 and _TLS13_SUITES[0] not in settings.tls13_suites):
+        versions -= {ssl.TLSVersion.TLSv1_3}
+    if not versions:
+        raise InvalidSslConfig("ssl.enabled.protocols and ssl.cipher.suites must agree with ssl.protocol")
+    context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Java trusts any certificate in a truststore, not only roots
-    _set_versions_and_ciphers(context, config)
-    entries = load_keystore(config)
-    context.certificates = [certificate for entry in entries for certificate in entry.chain]
-    context.trusted_certificates = load_truststore(config)
+    context.minimum_version, context.maximum_version = min(versions), max(versions)
+    context.tls13_suites = settings.tls13_suites
+    context.check_hostname = config.get("ssl.endpoint.identification.algorithm") != ""
     try:
-        for entry in reversed(entries):  # OpenSSL keeps the last key of each algorithm
+        context.set_ciphers(settings.tls12_ciphers)
+        for entry in reversed(settings.keys):  # OpenSSL keeps the last key of each algorithm
             _use_key(context, entry)
-        for certificate in context.trusted_certificates:
+        for certificate in settings.trusted_certificates:
             context.load_verify_locations(cadata=certificate.public_bytes(Encoding.DER))
     except OSError as error:
         raise InvalidSslConfig(f"cannot use the keystore or truststore: {describe_error(error)}") from None
+    if not settings.trusted_certificates:
+        context.load_default_certs()
     return context
 
 
 def _get_list(config: Mapping[str, Any], key: str) -> list[str]:
     value = config.get(key) or ()
     return value.replace(",", " ").split() if isinstance(value, str) else list(value)
-
-
-def _set_versions_and_ciphers(context: TlsContext, config: Mapping[str, Any]) -> None:
-    """Enable the configured versions and suites. Those that are obsolete or unknown stay disabled."""
-    versions = set(_get_list(config, "ssl.enabled.protocols") or _VERSIONS) & set(_VERSIONS)
-    if context.protocol == ssl.PROTOCOL_TLS_CLIENT and config.get("ssl.protocol") == "TLSv1.2":
-        versions.discard("TLSv1.3")
-    if not versions:
-        raise InvalidSslConfig("ssl.enabled.protocols must include TLSv1.2 or TLSv1.3, and agree with ssl.protocol")
-    context.set_ciphers(_DEFAULT_TLS12_CIPHERS)
-    if suites := _get_list(config, "ssl.cipher.suites"):
-        context.tls13_suites = tuple(suite for suite in _TLS13_SUITES if suite in suites)
-        try:
-            context.set_ciphers(":".join(filter(None, map(_to_openssl_name, suites))))
-        except ssl.SSLError:
-            versions.discard("TLSv1.2")
-        # Most TLS 1.3 handshakes would select OpenSSL's first suite and then fail the check, so prefer TLS 1.2.
-        if not context.tls13_suites or ("TLSv1.2" in versions and _TLS13_SUITES[0] not in suites):
-            versions.discard("TLSv1.3")
-        if not versions:
-            raise InvalidSslConfig("ssl.cipher.suites has no supported suite for the versions in ssl.enabled.protocols")
-    context.minimum_version = _VERSIONS[min(versions)]
-    context.maximum_version = _VERSIONS[max(versions)]
 
 
 def _to_openssl_name(suite: str) -> str | None:

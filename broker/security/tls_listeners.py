@@ -1,7 +1,8 @@
 """The TLS state of each listener, and certificate rotation. Imported only if a listener uses TLS.
 
-A listener's stores are reloaded when its dynamic configs or its files change. New connections use the new context, and
-open ones keep theirs. Stores that cannot be used leave the previous context in place.
+A listener's stores are reloaded when its dynamic configs, its files or the values of its config providers change. New
+connections use the new context, and open ones keep theirs. Stores that cannot be used leave the previous context in
+place.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import ssl
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -18,18 +21,24 @@ from typing import Any
 from cryptography import x509
 
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.security.errors import describe_error
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.principal import SslPrincipalMapper
-from odradek.broker.security.tls import TlsContext, create_server_context
+from odradek.broker.security.tls import create_client_context
+from odradek.broker.security.tls_server import ServerContext, TlsSession, create_server_context
 from odradek.config.builders import build_tls_config
-from odradek.config.keys import LISTENER_PREFIX
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import BROKER_KEYS, LISTENER_PREFIX
+from odradek.config.providers import ConfigProviders, has_variable
 from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.sources import ConfigLayer, SourcedValue
 from odradek.config.validation import filter_valid_configs
-from odradek.config.views import ListenerConfig
+from odradek.config.views import HTTPS_LISTENER, ListenerConfig
 
 logger = logging.getLogger(__name__)
 
 _RECONFIGURABLE_PREFIXES = ("ssl.keystore.", "ssl.truststore.", "ssl.key.password")
+_HANDSHAKE_ROUNDS = 4
 
 
 @dataclass(frozen=True)
@@ -43,14 +52,18 @@ class TlsListener:
         certificate_expiry_ms: When the first certificate in the listener's chain expires, in Unix time.
         config: The ssl.* settings that were loaded.
         file_versions: Identifies the contents of the files that were loaded.
+        client_context: For connections to other brokers, with the same stores. Only the inter-broker listener has one.
+        client_host: The advertised host with which `client_context` was checked.
     """
 
-    context: TlsContext
+    context: ServerContext
     principal_mapper: SslPrincipalMapper | None
     certificate_subject: str
     certificate_expiry_ms: int
     config: Mapping[str, Any] = field(repr=False)
     file_versions: object
+    client_context: ssl.SSLContext | None = None
+    client_host: str = ""
 
 
 class TlsListeners(dict[str, TlsListener]):
@@ -85,6 +98,27 @@ class TlsListeners(dict[str, TlsListener]):
             ):
                 logger.warning("ssl.client.auth needs the listener prefix on SASL_SSL listener=%s", listener.name)
 
+    async def load_client_context(self, listener: ListenerConfig) -> None:
+        """Prepare the inter-broker listener's stores for connections to other brokers.
+
+        From now on, the listener rejects new stores with which brokers could not connect to each other.
+
+        Raises:
+            InvalidConfig: Brokers could not connect with the current stores.
+        """
+        async with self._lock:
+            add = partial(_add_client_context, self[listener.name], listener.advertised_host)
+            try:
+                self[listener.name] = await self._run_in_executor(add)
+            except InvalidSslConfig as error:
+                raise InvalidConfig(f"listener {listener.name}: {error}") from None
+
+    def get_client_context(self, name: str) -> ssl.SSLContext:
+        """Return the current client context of the listener that was passed to `load_client_context`."""
+        context = self[name].client_context
+        assert context is not None
+        return context
+
     async def validate(self, values: Mapping[str, str], altered_keys: Collection[str]) -> None:
         """Check an update of this broker's dynamic configs without applying it.
 
@@ -116,10 +150,15 @@ class TlsListeners(dict[str, TlsListener]):
                         logger.error("keeping the previous certificates reason=%s", failure)
 
     async def _load_if_changed(self, listener: ListenerConfig, resolver: ConfigResolver) -> TlsListener:
-        config = build_tls_config(resolver, listener)
+        config, current = build_tls_config(resolver, listener), self.get(listener.name)
+        variables = _find_variables(resolver, listener, config)
+
+        def load() -> TlsListener:
+            return _load_listener(listener, config | _resolve(variables, resolver.static), current)
+
         try:
-            return await self._run_in_executor(partial(_load_listener, listener, config, self.get(listener.name)))
-        except InvalidSslConfig as error:
+            return await self._run_in_executor(load)
+        except (InvalidSslConfig, InvalidConfig) as error:
             raise InvalidSslConfig(f"listener {listener.name}: {error}") from None
 
     def _install(self, name: str, loaded: TlsListener) -> None:
@@ -129,6 +168,33 @@ class TlsListeners(dict[str, TlsListener]):
             logger.info(
                 "loaded certificates listener=%s subject=%r expiry=%s", name, loaded.certificate_subject, expiry
             )
+
+
+def _find_variables(resolver: ConfigResolver, listener: ListenerConfig, config: Mapping[str, Any]) -> ConfigLayer:
+    """Return the listener's store settings that contain config provider variables, as they were written."""
+    variables = {}
+    for key in config:
+        if not key.startswith(_RECONFIGURABLE_PREFIXES):
+            continue
+        name = f"{LISTENER_PREFIX}{listener.name.lower()}.{key}"
+        if name in resolver.keys_in_layer(ConfigSource.DYNAMIC_BROKER):
+            if has_variable(config[key] or ""):
+                variables[key] = SourcedValue(config[key], "dynamic config")
+        elif (value := resolver.static.get(name) or resolver.static.get(key)) and value.template:
+            variables[key] = SourcedValue(value.template, value.origin)
+    return variables
+
+
+def _resolve(variables: ConfigLayer, static: ConfigLayer) -> dict[str, Any]:
+    """Return the current values of settings with variables. Blocks on disk."""
+    providers = ConfigProviders(static, os.environ)
+    values = {}
+    for key, value in variables.items():
+        resolved = providers.resolve(key, value)
+        if resolved.template is None:
+            raise InvalidSslConfig(f"{key} names a provider that is not in config.providers of the static config")
+        values[key] = BROKER_KEYS[key].parse(resolved.text)
+    return values
 
 
 def _load_listener(listener: ListenerConfig, config: Mapping[str, Any], current: TlsListener | None) -> TlsListener:
@@ -141,12 +207,14 @@ def _load_listener(listener: ListenerConfig, config: Mapping[str, Any], current:
             return current
         if keys := [key for key in changed_keys if not key.startswith(_RECONFIGURABLE_PREFIXES)]:
             raise InvalidSslConfig(f"{', '.join(keys)} cannot be changed without a restart")
-    context = create_server_context(config)
+    # HTTP probes have no certificate, so it is the HTTP login that requires one.
+    is_optional = listener == HTTPS_LISTENER and config["ssl.client.auth"].lower() == "required"
+    context = create_server_context({**config, "ssl.client.auth": "requested"} if is_optional else config)
     certificate = context.certificates[0]
     if current is not None:
         _check_compatible(current.context.certificates[0], certificate, config)
     has_principals = listener.protocol != "SASL_SSL" and config["ssl.client.auth"] != "none"
-    return TlsListener(
+    loaded = TlsListener(
         context=context,
         principal_mapper=SslPrincipalMapper(config["ssl.principal.mapping.rules"]) if has_principals else None,
         certificate_subject=certificate.subject.rfc4514_string(),
@@ -154,6 +222,26 @@ def _load_listener(listener: ListenerConfig, config: Mapping[str, Any], current:
         config=config,
         file_versions=file_versions,
     )
+    return _add_client_context(loaded, current.client_host) if current and current.client_context else loaded
+
+
+def _add_client_context(loaded: TlsListener, host: str) -> TlsListener:
+    """Create a client context, and check it with an in-memory handshake against the listener's own context."""
+    context = create_client_context(loaded.config, loaded.context.settings)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = context.wrap_bio(to_client, to_server, server_hostname=host), TlsSession(loaded.context)
+    try:
+        for _ in range(_HANDSHAKE_ROUNDS):
+            with suppress(ssl.SSLWantReadError):
+                client.do_handshake()
+            server.continue_handshake(to_server.read())
+            to_client.write(server.read_output())
+    except OSError as error:
+        raise InvalidSslConfig(
+            f"brokers cannot connect to the inter-broker listener at {host} with its own keystore and truststore: "
+            f"{describe_error(error)}"
+        ) from None
+    return replace(loaded, client_context=context, client_host=host)
 
 
 def _get_file_version(path: str | None) -> tuple[int, ...] | None:

@@ -146,7 +146,7 @@ def test_unsecured_broker_imports_no_security_library(broker_factory: BrokerFact
         assert client.fetch_all("t")
     assert broker.http_get("/metrics") and broker.http_get("/")
     packages = set(re.findall(r"^import time:.*\| +(\w+)", broker.log_text(), re.MULTILINE))
-    assert "jinja2" in packages and not packages & {"cryptography", "jwt", "jks", "pyasn1"}
+    assert "jinja2" in packages and not packages & {"cryptography", "OpenSSL", "jwt", "jks", "pyasn1"}
 
 
 def test_config_command_shows_precedence_and_origins(tmp_path: Path) -> None:

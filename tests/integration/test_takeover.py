@@ -157,7 +157,7 @@ async def test_stored_acls_need_an_authorizer(tmp_path: Path) -> None:
     [
         ("principal.builder.class", "com.example.Builder"),
         ("listener.name.plaintext.principal.builder.class", "com.example.Builder"),
-        ("listener.name.plaintext.ssl.key.password", "${file:/secrets:key}"),
+        ("listener.name.plaintext.ssl.keystore.location", "${file:/secrets:key}"),
     ],
 )
 async def test_stored_security_config_is_not_ignored(tmp_path: Path, name: str, value: str) -> None:

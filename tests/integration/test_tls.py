@@ -3,6 +3,7 @@
 import os
 import socket
 import ssl
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
@@ -12,10 +13,11 @@ from cryptography import x509
 
 from odradek import _platform
 from odradek.testing.certificates import CertificateAuthority, Identity
-from tests.support import batches, sasl
+from tests.support import batches, sasl, wire
 from tests.support.broker import BrokerProcess, BrokerStartupError, is_reference_run
 from tests.support.ports import free_port
 from tests.support.raw_client import ConnectionClosed, RawClient, connections, eventually
+from tests.support.sasl_session import request_frame
 from tests.support.tls import connect_tls, store_properties
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's own settings and audit log")
@@ -155,6 +157,20 @@ def test_bad_certificates_are_rejected_and_audited(
         assert not shared.accepts(identity, listener, version=version)
         eventually(lambda: shared.log_text().count("login failed") == failures + 1)  # noqa: B023
         assert shared.accepts(ALICE, listener, version=version)
+
+
+def test_a_client_can_negotiate_small_records(shared: TlsBroker) -> None:
+    topics = [{"name": f"{number:0200}"} for number in range(200)]
+    request = request_frame("metadata", 1, topics=topics)
+    command = f"openssl s_client -quiet -maxfraglen 512 -connect {shared.host}:{shared.ports['REQUESTED']}"
+    with subprocess.Popen(command.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
+        try:
+            client.stdin.write(len(request).to_bytes(4) + request)
+            client.stdin.flush()
+            response = client.stdout.read(int.from_bytes(client.stdout.read(4)))
+        finally:
+            client.kill()
+    assert len(wire.decode_response("metadata", 1, response)[1].topics) == len(topics)
 
 
 def test_a_client_certificate_cannot_issue_certificates(shared: TlsBroker) -> None:

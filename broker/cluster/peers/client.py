@@ -52,7 +52,7 @@ class PeerSecurity(NamedTuple):
         login: None connects without SASL.
     """
 
-    get_tls_context: Callable[[], Awaitable[SSLContext]] | None = None
+    get_tls_context: Callable[[], SSLContext] | None = None
     login: SaslLogin | None = None
 
 
@@ -234,7 +234,7 @@ class PeerClient:
         if loop_time_s() < peer.next_connect_s:
             raise PeerUnavailable("the last connection attempt failed")
         try:
-            context = None if self._get_tls_context is None else await self._get_tls_context()
+            context = None if self._get_tls_context is None else self._get_tls_context()
             config = self._config._replace(ssl_context=context)
             host, port = peer.endpoint.host, peer.endpoint.port
             connection, _ = await connect_to_any(

@@ -30,6 +30,7 @@ HANDED_OVER = {
     "SegmentHydration",
     "SegmentSwap",
     "TimestampSearch",
+    "TlsSession",
     "_Append.validation",
     "_Entry",
     "_IndexCollector",
@@ -43,6 +44,7 @@ HANDED_OVER = {
 """Classes, with their subclasses, or single attributes that belong to one worker at a time."""
 
 THREAD_SAFE = {
+    "ServerContext._used",  # pyOpenSSL only ever sets it to True
     # The file system, which has its own locks and threads (ADR 23).
     "AlignedBufferPool",
     "Disk",

@@ -121,11 +121,19 @@ def test_other_provider_stops_startup(tmp_path: Path, class_name: str) -> None:
         resolve(tmp_path, "plain", f"env.class={class_name}")
 
 
-@pytest.mark.parametrize("name", ["listener.name.plaintext.ssl.key.password", "metric.reporters", "unknown"])
-def test_dynamic_config_cannot_contain_a_variable(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("listener.name.plaintext.ssl.keystore.certificate.chain", "a${env:NAME}"),
+        ("listener.name.plaintext.ssl.keystore.location", "${env:NAME}"),
+        ("metric.reporters", "${env:NAME}"),
+        ("unknown", "${env:NAME}"),
+    ],
+)
+def test_dynamic_config_cannot_contain_a_variable_that_could_be_revealed(name: str, text: str) -> None:
     resolver = load_config(None, {"NAME": "secret"}, PROVIDERS).resolver
-    with pytest.raises(InvalidConfig, match="static config"):
-        validate_broker_configs({name: "a${env:NAME}"}, resolver, is_default=False)
+    with pytest.raises(InvalidConfig, match="variable"):
+        validate_broker_configs({name: text}, resolver, is_default=False)
     assert validate_broker_configs({name: "a:${b}:c}"}, resolver, is_default=False) == {name: "a:${b}:c}"}
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from OpenSSL import SSL
 
 from odradek.broker.network import tls_transport
 from odradek.broker.network.connection import Connection, ConnectionResources
@@ -20,7 +21,8 @@ from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.tls_transport import MAX_CONTROL_RECORDS, TlsAcceptor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
-from odradek.broker.security.tls import create_client_context, create_server_context
+from odradek.broker.security.tls import create_client_context
+from odradek.broker.security.tls_server import create_server_context
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
@@ -237,6 +239,40 @@ async def test_key_updates_work_but_a_flood_closes_the_connection(server: Server
     await client.send_raw(flood + writer.record(frame(b"late")))
     await wait_until(lambda: client.connection.closed)
     assert b"late" not in server.echo.seen
+
+
+async def test_renegotiation_is_refused(server: Server) -> None:
+    context = SSL.Context(SSL.TLS_CLIENT_METHOD)
+    context.set_max_proto_version(SSL.TLS1_2_VERSION)
+    client, session = Client(server), SSL.Connection(context)
+    session.set_connect_state()
+    for _ in range(2):
+        with suppress(SSL.WantReadError):
+            session.do_handshake()
+        await client.send_raw(session.bio_read(65536))
+        await client.receive_raw()
+        session.bio_write(client.incoming.read())
+    session.do_handshake()
+    session.renegotiate()
+    with suppress(SSL.WantReadError):
+        session.do_handshake()
+    await client.send_raw(session.bio_read(65536))
+    client.socket.shutdown(socket.SHUT_WR)
+    await client.receive_raw()
+    session.bio_write(client.incoming.read())
+    with pytest.raises(SSL.Error, match="no renegotiation"):
+        session.do_handshake()
+
+
+@pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+async def test_sessions_are_not_resumed(server: Server, version: str) -> None:
+    first, second = await Client(server, version).handshake(), Client(server)
+    await first.echo()
+    second.ssl = first.ssl.context.wrap_bio(
+        second.incoming, second.outgoing, server_hostname="localhost", session=first.ssl.session
+    )
+    await (await second.handshake()).echo()
+    assert not second.ssl.session_reused
 
 
 async def test_a_malformed_handshake_is_not_a_failure_of_the_executor(server: Server) -> None:

@@ -11,7 +11,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 
 from odradek.broker.security.keystores import InvalidSslConfig, load_truststore
-from odradek.broker.security.tls import create_client_context, create_server_context
+from odradek.broker.security.tls import create_client_context
+from odradek.broker.security.tls_server import TlsSession, create_server_context
 from odradek.testing.certificates import CertificateAuthority
 
 PASSWORD = "store-secret"
@@ -30,16 +31,18 @@ def inline(identity):
 
 
 def handshake(server_config, client_config=TRUST, host="localhost"):
-    """Complete a handshake in memory and return the server's side."""
+    """Complete a handshake in memory and return the client's side."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = create_server_context(server_config).wrap_bio(to_server, to_client, server_side=True)
+    server = TlsSession(create_server_context(server_config))
     client = create_client_context(client_config).wrap_bio(to_client, to_server, server_hostname=host)
-    for side in (client, server, client):
+    for _ in range(3):
         with contextlib.suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    server.do_handshake()
+            client.do_handshake()
+        is_complete = server.continue_handshake(to_server.read())
+        to_client.write(server.read_output())
+    assert is_complete
     client.do_handshake()
-    return server
+    return client
 
 
 def write_pkcs12(path):
@@ -165,14 +168,14 @@ def test_unusable_settings_are_rejected_in_one_line_without_secrets(change):
         ({"ssl.cipher.suites": "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA384"}, "TLSv1.2", "ECDHE-ECDSA-AES256-SHA384"),
         (
             {"ssl.cipher.suites": "TLS_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"},
-            "TLSv1.2",
-            "ECDHE-ECDSA-CHACHA20-POLY1305",
+            "TLSv1.3",
+            "TLS_AES_128_GCM_SHA256",
         ),
     ],
 )
 def test_versions_and_suites_follow_the_settings(settings, version, cipher):
-    server = handshake(inline(SERVER) | settings)
-    assert (server.version(), server.cipher()[0]) == (version, cipher)
+    client = handshake(inline(SERVER) | settings)
+    assert (client.version(), client.cipher()[0]) == (version, cipher)
 
 
 @pytest.mark.parametrize(
@@ -180,12 +183,19 @@ def test_versions_and_suites_follow_the_settings(settings, version, cipher):
     [
         ({"ssl.enabled.protocols": "TLSv1.3"}, {"ssl.protocol": "TLSv1.2"}),
         ({"ssl.cipher.suites": "TLS_AES_256_GCM_SHA384"}, {"ssl.enabled.protocols": "TLSv1.2"}),
-        ({"ssl.cipher.suites": "TLS_AES_128_GCM_SHA256"}, {}),
+        ({}, {"ssl.cipher.suites": "TLS_AES_128_GCM_SHA256"}),
     ],
 )
 def test_a_version_or_suite_that_is_not_enabled_is_never_used(server_settings, client_settings):
     with pytest.raises(ssl.SSLError):
         handshake(inline(SERVER) | server_settings, TRUST | client_settings)
+
+
+def test_a_rejected_client_certificate_has_a_reason():
+    expired = CA.issue_client(not_after=datetime.now(UTC) - timedelta(days=1))
+    with pytest.raises(ssl.SSLCertVerificationError) as raised:
+        handshake(inline(SERVER) | TRUST | {"ssl.client.auth": "requested"}, TRUST | inline(expired))
+    assert "expired" in raised.value.verify_message
 
 
 def test_a_client_verifies_the_server():
