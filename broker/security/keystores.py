@@ -165,7 +165,7 @@ def _parse_pem_key(text: str, password: str | None) -> PrivateKeyTypes:
 def _parse_der_key(data: bytes, password: bytes | None) -> PrivateKeyTypes:
     from cryptography.hazmat.primitives.serialization import load_der_private_key
 
-    # The key is the operator's own and is only passed on to the ssl module. Testing its primes would hold the GIL.
+    # The key is the operator's own and is only passed on to OpenSSL. Testing its primes would hold the GIL.
     return load_der_private_key(data, password, unsafe_skip_rsa_key_validation=True)
 
 
