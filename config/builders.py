@@ -326,6 +326,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.transactional.ids.max.bytes",
         "odradek.open.transactions.max.bytes",
         "odradek.max.producer.ids",
+        "odradek.coordinator.queued.max.bytes",
     )
     limits = {key: resolver.get(key) for key in keys}
     limits["queued.max.request.bytes"] = resolver.get("queued.max.request.bytes") or -1  # as in Kafka, 0 disables it
@@ -334,6 +335,15 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
 
 def build_tenant_shares(resolver: ConfigResolver) -> tuple[int, dict[str, int]]:
     """Return the default share of a tenant and the shares of individual tenants, in percent."""
-    pairs = (entry.rpartition(":") for entry in resolver.get("odradek.tenant.share.percent.overrides").split(";"))
-    overrides = {tenant.strip(): int(percent) for tenant, _, percent in pairs if tenant}
+    overrides = _parse_tenant_overrides(resolver.get("odradek.tenant.share.percent.overrides"))
     return resolver.get("odradek.tenant.share.percent"), overrides
+
+
+def build_tenant_retention(resolver: ConfigResolver) -> dict[str, int]:
+    """Return how long the idle state of individual tenants is kept, in milliseconds."""
+    return _parse_tenant_overrides(resolver.get("odradek.tenant.retention.ms.overrides"))
+
+
+def _parse_tenant_overrides(text: str) -> dict[str, int]:
+    pairs = (entry.rpartition(":") for entry in text.split(";"))
+    return {tenant.strip(): int(number) for tenant, _, number in pairs if tenant.strip()}

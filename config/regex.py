@@ -17,21 +17,23 @@ class InvalidRegularExpression(Exception):
 
 
 @cache
-def _options(max_memory_bytes: int) -> Any:
+def _options(max_memory_bytes: int, captures: bool) -> Any:
     import re2
 
     options = re2.Options()
     options.max_mem = max_memory_bytes
+    options.never_capture = not captures
     options.log_errors = False
     return options
 
 
-def compile_pattern(expression: str, max_memory_bytes: int = DEFAULT_MAX_MEMORY_BYTES) -> Any:
+def compile_pattern(expression: str, max_memory_bytes: int = DEFAULT_MAX_MEMORY_BYTES, *, captures: bool = True) -> Any:
     """Compile a regular expression.
 
     Args:
         expression: Pattern in RE2 syntax.
         max_memory_bytes: Memory limit for the compiled pattern.
+        captures: False if unnamed groups need not be captured. Capturing takes quadratic time and memory.
 
     Returns:
         An object with the same methods as `re.Pattern`.
@@ -43,7 +45,7 @@ def compile_pattern(expression: str, max_memory_bytes: int = DEFAULT_MAX_MEMORY_
     import re2
 
     try:
-        return re2.compile(expression, _options(max_memory_bytes))
+        return re2.compile(expression, _options(max_memory_bytes, captures))
     except re2.error as error:
         reason = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else error.args[0]
         raise InvalidRegularExpression(reason) from None

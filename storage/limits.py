@@ -126,6 +126,10 @@ class ResourceLimit:
         self.hit_count += 1
         self.last_hit_tenant = tenant
 
+    def describe_hit(self, tenant: str) -> str:
+        """Return the error message for a tenant's rejected request."""
+        return f"Tenant '{tenant[:200]}' has used its share of the broker's limit {self}"
+
     def find_heaviest_tenant(self) -> str:
         """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
         used = self.used_by_tenant  # decides if rounding makes tenants equal

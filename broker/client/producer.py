@@ -129,7 +129,7 @@ class ProducerBatch:
         producer_id, epoch = id_and_epoch
         if not codec and not any(record[2] for record in self.records):
             return build_key_value_batch(
-                self.records,
+                self.records,  # type: ignore[arg-type]  # all headers are empty
                 timestamp=self.timestamp_ms,
                 producer_id=producer_id,
                 producer_epoch=epoch,

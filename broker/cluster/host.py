@@ -270,7 +270,7 @@ class ClusterHosting:
         partition = self._partitions.find(self._resolve(ref))
         self._rejections.add(ref, header, tenant, self._loop.time(), is_served=partition is not None)
         if partition is not None:
-            partition.log.on_append_failed(ValidatedBatch(header, None))
+            partition.log.on_append_failed(ValidatedBatch(header, None, tenant))
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
         """Return whether this batch directly follows its producer's last one that `on_produce_rejected` received."""
@@ -378,7 +378,7 @@ class ClusterHosting:
             self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
                 for rejection in self._rejections.take_first(ref, self._loop.time()):
-                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None))
+                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None, rejection.tenant))
             self._end_opening(slot.tp)
         if (partition.leader_id, partition.leader_epoch) != (self._node_id, epoch):
             partition.update_leader_and_isr(self._node_id, epoch, (self._node_id,), 1)

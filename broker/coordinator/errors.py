@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from odradek.protocol.errors import ErrorCode, KafkaError
-from odradek.storage.limits import ResourceLimit
 
 
 class CoordinatorError(KafkaError):
@@ -151,9 +150,3 @@ _APPEND_ERROR_CODES: dict[ErrorCode, ErrorCode] = {
 def map_append_error(code: ErrorCode) -> ErrorCode:
     """Map an internal topic append error to the error code returned to the client."""
     return _APPEND_ERROR_CODES.get(code, code)
-
-
-def acquire_or_reject(limit: ResourceLimit, amount: int, error_code: ErrorCode) -> None:
-    """Add to the usage of a limit, or raise an ApiError with `error_code`."""
-    if not limit.try_acquire(amount):
-        raise ApiError(error_code, f"The broker has reached its limit {limit}")

@@ -23,7 +23,8 @@ from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.disk import Disk
-from odradek.storage.errors import InvalidRecord
+from odradek.storage.errors import InvalidRecord, TooManyProducers
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
 from odradek.storage.types import TopicPartition
 
@@ -166,6 +167,7 @@ class TransactionalProducer(NamedTuple):
     producer_id: int
     producer_epoch: int
     supported_operation: TransactionSupportedOperation
+    tenant: str = UNKNOWN_TENANT
 
 
 class VerifyPartitions(Protocol):
@@ -179,6 +181,7 @@ class VerifyPartitions(Protocol):
         partitions: Collection[TopicPartition],
         *,
         add: bool,
+        tenant: str,
     ) -> Mapping[TopicPartition, ErrorCode]:
         """Check that each partition is in the producer's open transaction, or add it if `add` is set."""
 
@@ -285,6 +288,7 @@ class TransactionVerifier:
                 producer.producer_epoch,
                 unverified,
                 add=adds_partitions,
+                tenant=producer.tenant,
             )
             self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
             if retries_left and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
@@ -318,6 +322,7 @@ class TransactionVerifier:
                 producer.producer_epoch,
                 sequence,
                 producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION,
+                producer.tenant,
             )
             try:
                 partition = self._partitions.get(*tp)
@@ -325,6 +330,9 @@ class TransactionVerifier:
                 guards[tp] = partition.log.transactions.maybe_start_verification(request)
             except PartitionError:
                 guards[tp] = None
+            except TooManyProducers as error:
+                # A producer's own append fails with the same error, and can report its message.
+                guards[tp] = error.error_code if sequence == NO_SEQUENCE else None
         return guards
 
     def _needs_new_guard(

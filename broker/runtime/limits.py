@@ -83,6 +83,8 @@ class ResourceLimits:
         self.forwarded_requests = fixed("forwarded.requests", 16)
         self.remote_downloads = fixed("remote.downloads", -1)  # derived from remote.log.reader.max.pending.tasks
         self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
+        self.coordinator_queues = configured("odradek.coordinator.queued.max.bytes")
+        self.coordinator_threads = fixed("coordinator.threads", 4)  # for assignments and regular expressions
         self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.http_connections = fixed("http.connections", 64)
@@ -100,6 +102,7 @@ class ResourceLimits:
             self.open_transactions,
             self.producer_ids,
         )
+        self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
 
     def __iter__(self) -> Iterator[ResourceLimit]:

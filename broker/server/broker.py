@@ -459,6 +459,7 @@ class Broker:
         runtime.scheduler.schedule_periodic(
             "usage", LIMIT_CHECK_INTERVAL_MS, self._coordinators.update_usage, initial_delay_ms=0
         )
+        runtime.scheduler.schedule_periodic("tenants", LIMIT_CHECK_INTERVAL_MS, self._coordinators.expire_tenants)
 
     def _check_limits(self) -> None:
         self._network.socket_server.reclaim_resources()

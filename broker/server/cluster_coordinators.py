@@ -27,7 +27,6 @@ class ClusterCoordinators(CoordinatorComponents):
         peers: PeerClient,
         min_producer_id: int,
     ) -> None:
-        self._runtime = runtime
         self._peers = peers
         super().__init__(
             runtime=runtime,
@@ -37,6 +36,7 @@ class ClusterCoordinators(CoordinatorComponents):
             is_distributed=True,
             min_producer_id=min_producer_id,
         )
+        self.peer_listener = peers.listener_name
         runtime.scheduler.schedule_periodic("stale-coordinators", STALE_CHECK_INTERVAL_MS, self._reload_stale_shards)
 
     def _route_markers(self) -> MarkerRouter:

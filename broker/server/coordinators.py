@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from odradek.broker.api.fetch.end_offsets import list_end_offsets
 from odradek.broker.client.peers import Peers
+from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator, random_member_uuid
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.internal_topics import (
@@ -29,19 +31,25 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
-from odradek.broker.runtime.slicing import iter_snapshot
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.usage import Usage, UsageMeter
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
     build_group_coordinator_config,
     build_share_coordinator_config,
+    build_tenant_retention,
     build_transaction_config,
     build_verification_config,
 )
 from odradek.config.share_groups import build_share_group_config
 from odradek.storage.env.disk import Disk
+from odradek.storage.limits import UNKNOWN_TENANT
 
+logger = logging.getLogger(__name__)
+
+TENANT_EXPIRATION_INTERVAL_MS = 30_000
 COORDINATOR_EXECUTOR = "coordinators"
 """Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
@@ -69,6 +77,14 @@ class CoordinatorComponents:
         min_producer_id: int = 0,
     ) -> None:
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
+        threads = FairSemaphore(runtime.limits.coordinator_threads)
+        self._runtime = runtime
+        self.peer_listener: str | None = None  # the inter-broker listener of a cluster member
+        self._tenant_retention = DynamicConfigCache(
+            runtime.dynamic_config, controller.get_image, build_tenant_retention
+        )
+        self._applied_retention: Mapping[str, int] = {}
+        self._next_expiration_ms = 0.0
         self._partitions = partitions
         self._controller = controller
         self.marker_appender = LocalMarkerAppender(partitions)
@@ -94,6 +110,7 @@ class CoordinatorComponents:
             transaction_version=lambda: transaction_version(controller.image),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
+            threads=threads,
             min_producer_id=min_producer_id,
             has_remote_leaders=is_distributed,
             shards_move=is_distributed,
@@ -115,7 +132,7 @@ class CoordinatorComponents:
             internal_topics=internal_topics,
             now_ms=runtime.clock.now_ms,
             image=controller.get_image,
-            limit=runtime.limits.offsets,
+            limits=runtime.limits,
             find_partition=self._find_local_partition,
             shards_move=is_distributed,
         )
@@ -143,20 +160,18 @@ class CoordinatorComponents:
             list_end_offsets=partial(list_end_offsets, partitions, controller.get_image, peers),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
+            threads=threads,
             shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
         self.marker_appender.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
 
         def measure_usage() -> Iterator[Usage]:
-            for group_shard in self.groups.shards():
-                yield from group_shard.measure_usage()
-            for transaction_shard in self.transactions.shards():
-                yield from transaction_shard.measure_usage()
-            for share_shard in self.share_state.shards():
-                yield from share_shard.measure_usage()
+            for parts in [coordinator.measure_usage() for coordinator in self.all]:
+                yield from parts
             for partition in iter_snapshot(partitions):
-                yield runtime.limits.producer_ids, partition.log.producer_count
+                for tenant, count in (partition.log.measure_producers() or {UNKNOWN_TENANT: 0}).items():
+                    yield runtime.limits.producer_ids, count, tenant
 
         self.is_usage_known = False  # whether all state has been loaded and measured
         self._usage_meter = UsageMeter(runtime.limits, measure_usage, runtime.clock.monotonic_ns)
@@ -181,6 +196,23 @@ class CoordinatorComponents:
         await self._usage_meter.maybe_measure(force=is_loaded and not self.is_usage_known)
         self.is_usage_known = is_loaded
 
+    async def expire_tenants(self) -> None:
+        """Apply odradek.tenant.retention.ms.overrides, if it has changed or a check is due."""
+        retention_ms, now_ms = self._tenant_retention(), self._runtime.scheduler.now_ms()
+        is_due = retention_ms != self._applied_retention or now_ms >= self._next_expiration_ms
+        self._applied_retention = retention_ms
+        if not retention_ms or not is_due:
+            return
+        self._next_expiration_ms = now_ms + TENANT_EXPIRATION_INTERVAL_MS
+        async for partition in sliced(iter_snapshot(self._partitions)):
+            partition.log.expire_producers(self._runtime.clock.now_ms(), retention_ms)
+        await self.transactions.expire_transactional_ids(retention_ms)
+        try:
+            await self.groups.expire_tenants(retention_ms)
+        except CoordinatorError as error:
+            logger.warning("failed to expire the groups of tenants error=%r", error)
+        self._usage_meter.expedite()
+
     @property
     def image(self) -> MetadataImage:
         """The committed metadata image."""
@@ -200,6 +232,7 @@ class CoordinatorComponents:
             coordinator.on_metadata_update(delta, image)
         if delta.changed_partitions:
             self._marker_sender.retry_now()
+            self._usage_meter.expedite()  # partitions may have moved
 
     def reject_blocked_requests(self) -> None:
         """Fail the coordinator requests that wait for a stalled or completely full disk."""

@@ -306,6 +306,15 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
+        "odradek.coordinator.queued.max.bytes",
+        LONG,
+        67_108_864,
+        Range(-1),
+        LOW,
+        "Maximum estimated memory for requests and computations that wait in the coordinators' queues. At the limit, "
+        "requests fail with a retriable error. -1 means no limit.",
+    ),
+    broker_key(
         "odradek.tenant.share.percent",
         INT,
         90,
@@ -325,6 +334,18 @@ KEYS: tuple[ConfigKey, ...] = (
         ),
         MEDIUM,
         "The shares of individual tenants, for example User:etl:98;10.0.0.7:20.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "odradek.tenant.retention.ms.overrides",
+        STRING,
+        "",
+        PatternValidator(
+            r"(\s*[^;\s][^;]*:[0-9]{1,15}\s*+(;|$))*+", "tenant:milliseconds pairs separated by semicolons"
+        ),
+        MEDIUM,
+        "Deletes the unused offsets, groups, transactional ids and producer ids of individual tenants early, for "
+        "example User:etl:3600000. 0 also removes the tenant's group members and share groups.",
         CLUSTER_WIDE,
     ),
     broker_key(

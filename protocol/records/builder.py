@@ -107,7 +107,7 @@ def build_batch(
 
 
 def build_key_value_batch(
-    records: Sequence[tuple[bytes | None, bytes | None, object]],
+    records: Sequence[tuple[bytes | None, bytes | None, bytes | None]],
     *,
     timestamp: int,
     leader_epoch: int = NO_LEADER_EPOCH,
@@ -116,10 +116,10 @@ def build_key_value_batch(
     base_sequence: int = NO_SEQUENCE,
     is_transactional: bool = False,
 ) -> bytearray:
-    """Build an uncompressed batch without record headers, several times faster than build_batch.
+    """Build an uncompressed batch with one timestamp, several times faster than build_batch.
 
     Args:
-        records: One or more 3-tuples of a key, a value and an item that is ignored. Keys and values may be None.
+        records: One or more 3-tuples of a key, a value and the encoded headers with their count. Each may be None.
         timestamp: Epoch milliseconds for all records.
         leader_epoch: Partition leader epoch, or -1.
         producer_id: Producer ID, or -1.
@@ -132,14 +132,15 @@ def build_key_value_batch(
     """
     assert records, "a batch holds at least one record"
     parts = [_HEADER_PLACEHOLDER]
-    for delta, (key, value, _) in enumerate(records):
+    for delta, (key, value, headers) in enumerate(records):
+        headers = headers or b"\0"
         encoded_offset_delta = _cached_varint(delta)
         if key is None:
             key, encoded_key_length = b"", _NULL_LENGTH
         else:
             encoded_key_length = _cached_varint(len(key))
-        # The attributes, timestamp delta and header count are one zero byte each.
-        size = 3 + len(encoded_offset_delta) + len(encoded_key_length) + len(key)
+        # The attributes and the timestamp delta are one zero byte each.
+        size = 2 + len(headers) + len(encoded_offset_delta) + len(encoded_key_length) + len(key)
         if value is None:
             parts += (
                 _cached_varint(size + 1),
@@ -148,7 +149,7 @@ def build_key_value_batch(
                 encoded_key_length,
                 key,
                 _NULL_LENGTH,
-                b"\0",
+                headers,
             )
         else:
             encoded_value_length = _cached_varint(len(value))
@@ -161,7 +162,7 @@ def build_key_value_batch(
                 key,
                 encoded_value_length,
                 value,
-                b"\0",
+                headers,
             )
     batch = bytearray().join(parts)
     attributes = TRANSACTIONAL_BIT if is_transactional else 0

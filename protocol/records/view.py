@@ -63,6 +63,10 @@ class RecordView:
         """Return a copy of the value."""
         return _copy_field(self.data, self._value_start, self._value_end)
 
+    def encoded_headers(self) -> bytes:
+        """Return a copy of the header section, without validating it."""
+        return self.data[int(self._value_end) : int(self.end)]
+
     def headers(self, validate_only: bool = False, max_count: int = -1) -> Headers:
         """Decode the headers.
 

@@ -339,7 +339,7 @@ class LogAppender:
             try:
                 delivery.validate_timestamp(max_timestamp, now_ms)
             except InvalidTimestamp:
-                duplicate = state.producers.check(header, origin, None)
+                duplicate = state.producers.check(header, origin, None, validated.tenant)
                 if duplicate is None:
                     raise
                 return self._duplicate_result(duplicate)
@@ -358,12 +358,12 @@ class LogAppender:
             try:
                 segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp)
             except StorageFailure:
-                state.producers.on_append_failed(header, state.clock.now_ms())
+                state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
                 raise
             segment_size = segment.log.size
 
         marker = read_txn_marker(header, batch) if header.attributes & CONTROL_BIT and header.producer_id >= 0 else None
-        duplicate = state.producers.check(header, origin, marker)
+        duplicate = state.producers.check(header, origin, marker, validated.tenant)
         if duplicate is not None:
             return self._duplicate_result(duplicate)
 
@@ -378,10 +378,10 @@ class LogAppender:
                 self._prepare_abort(segment, header.producer_id)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
-            state.producers.on_append_failed(header, state.clock.now_ms())
+            state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
             raise self._undo_append(segment, segment_size, base_offset, error) from error
         if marker is None:
-            state.producers.append_at(header, base_offset)
+            state.producers.append_at(header, base_offset, validated.tenant)
         else:
             self._update_producer_state(segment, header._replace(base_offset=base_offset), marker)
         offsets.log_end_offset = last_offset + 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os.path
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from odradek.config.views import LogConfig
@@ -572,21 +572,21 @@ class PartitionLog:
 
     # --- producers ---
 
-    @property
-    def producer_count(self) -> int:
-        """The number of producers that count towards the producer id limit."""
-        return self._state.producers.count
+    def measure_producers(self) -> dict[str, int]:
+        """Return the number of producers of each tenant. Scans all producers."""
+        return self._state.producers.measure()
 
-    def admit_producer(self, producer_id: int) -> None:
+    def admit_producer(self, producer_id: int, tenant: str) -> None:
         """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
 
         Args:
             producer_id: The marker's producer.
+            tenant: The sender of the request.
 
         Raises:
             TooManyProducers: The producer is new and the limit has been reached.
         """
-        self._state.producers.admit(producer_id)
+        self._state.producers.admit(producer_id, tenant)
 
     def on_append_failed(self, batch: ValidatedBatch) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
@@ -594,7 +594,7 @@ class PartitionLog:
         Args:
             batch: A batch that was rejected with a retriable error before it reached `append`.
         """
-        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms())
+        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms(), batch.tenant)
 
     def active_producers(self) -> Iterator[ProducerStateEntry]:
         """Iterate over the producer state entries, for DescribeProducers.
@@ -612,16 +612,17 @@ class PartitionLog:
         """
         self._state.producers.expiration_ms = expiration_ms
 
-    def expire_producers(self, now_ms: int) -> int:
+    def expire_producers(self, now_ms: int, tenant_retention_ms: Mapping[str, int] | None = None) -> int:
         """Remove the expired producers.
 
         Args:
             now_ms: Current time in epoch milliseconds.
+            tenant_retention_ms: The expiration times of individual tenants.
 
         Returns:
             The number of producers removed.
         """
-        return self._state.producers.remove_expired(now_ms)
+        return self._state.producers.remove_expired(now_ms, tenant_retention_ms)
 
     # --- retention and truncation ---
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from odradek.storage.errors import TooManyProducers
 from odradek.storage.log.reader import FetchDataInfo, LogReader
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
@@ -44,14 +43,14 @@ class LogTransactions:
 
         Returns:
             The guard to pass to `use_guard`, or None if the transaction is already ongoing.
+
+        Raises:
+            TooManyProducers: The producer is new, and its tenant has used its share.
         """
         producers = self._state.producers
         if producers.has_ongoing_transaction(request.producer_id, request.producer_epoch):
             return None
-        try:
-            producers.admit(request.producer_id)
-        except TooManyProducers:
-            return None  # the append reports the error, and cannot succeed without a guard
+        producers.admit(request.producer_id, request.tenant)
         return producers.verifications.get_or_create_guard(request, self._state.clock.now_ms())
 
     @contextmanager

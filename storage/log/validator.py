@@ -58,6 +58,7 @@ from odradek.storage.errors import (
     RecordTooLarge,
     UnsupportedCompression,
 )
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import AppendOrigin
 
 UNRESTRICTED_PRODUCE_VERSION: Final = 99
@@ -93,11 +94,13 @@ class ValidatedBatch:
     Args:
         header: The header as it will be stored, except for base offset and leader epoch.
         buffer: The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place).
+        tenant: The sender, which is charged if the batch's producer is new.
     """
 
-    __slots__ = ("buffer", "header")
+    __slots__ = ("buffer", "header", "tenant")
 
-    def __init__(self, header: BatchHeader, buffer: bytearray | None) -> None:
+    def __init__(self, header: BatchHeader, buffer: bytearray | None, tenant: str = UNKNOWN_TENANT) -> None:
+        self.tenant = tenant
         self.header = header
         self.buffer = buffer
 

@@ -29,7 +29,7 @@ from odradek.storage.errors import (
     TooManyProducers,
     TransactionCoordinatorFenced,
 )
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.producers.verification import VerificationRequest, VerificationTracker
 from odradek.storage.types import BATCHES_TO_RETAIN, NO_OFFSET, AppendOrigin, TopicPartition
 
@@ -115,6 +115,7 @@ class ProducerStateEntry:
         "last_timestamp",
         "producer_epoch",
         "producer_id",
+        "tenant",
     )
 
     def __init__(
@@ -126,6 +127,7 @@ class ProducerStateEntry:
         current_txn_first_offset: int = NO_OFFSET,
     ) -> None:
         self.producer_id = producer_id
+        self.tenant = UNKNOWN_TENANT  # snapshots have Kafka's format and do not store it
         # Written by every append and marker of this producer.
         self.producer_epoch = producer_epoch
         self.coordinator_epoch = coordinator_epoch
@@ -187,6 +189,10 @@ class CompletedTxn(NamedTuple):
     """First offset of the oldest transaction still ongoing, or the offset after the marker if there is none."""
 
 
+def _is_expired(entry: ProducerStateEntry, now_ms: int, expiration_ms: int) -> bool:
+    return not entry.has_ongoing_transaction and now_ms - entry.last_timestamp >= expiration_ms
+
+
 def _put(txns: dict[int, int], first_offset: int, value: int) -> dict[int, int]:
     """Add a transaction and return the dict, which is a new one if `txns` was empty and may be shared."""
     txns = txns or {}
@@ -204,6 +210,7 @@ class ProducerStateManager:
 
     __slots__ = (
         "_ongoing_txns",
+        "_partition_limit",
         "_unreplicated_txns",
         "expiration_ms",
         "last_snapshot_offset",
@@ -231,49 +238,91 @@ class ProducerStateManager:
         self._unreplicated_txns = _NO_TXNS
         self.verifications = VerificationTracker()
         self.limit = ResourceLimit()  # shared by all partitions; set by PartitionLog
+        # A quarter of `limit`, which bounds the size of a snapshot. Exists only while there are many producers.
+        self._partition_limit: ResourceLimit | None = None
 
     @property
     def count(self) -> int:
         """The number of producers, including those whose first batch is not appended yet."""
         return len(self.producers) + len(self.verifications)
 
-    def admit(self, producer_id: int) -> None:
+    def measure(self) -> dict[str, int]:
+        """Return the number of producers of each tenant, and correct the usage of this partition's limit."""
+        counts: dict[str, int] = {}
+        for entry in self.producers.values():
+            counts[entry.tenant] = counts.get(entry.tenant, 0) + 1
+        for producer_id, guard in self.verifications.guards.items():
+            if producer_id not in self.producers:
+                counts[guard.tenant] = counts.get(guard.tenant, 0) + 1
+        self._partition_limit = None
+        if self.count >= GUARANTEED_PRODUCERS:
+            self._partition_limit = ResourceLimit(self.limit.name, self.limit.maximum // 4, self.limit.shares)
+            for tenant, count in counts.items():
+                self._partition_limit.add(count, tenant)
+        return counts
+
+    def admit(self, producer_id: int, tenant: str) -> None:
         """Count a producer if it is new.
 
         Args:
             producer_id: The producer that a client wants to use.
+            tenant: The client's tenant.
 
         Raises:
-            TooManyProducers: The limit, or this partition's quarter of it, has been reached.
+            TooManyProducers: The tenant has used its share of the limit, or of this partition's quarter of it.
         """
         if producer_id in self.producers or producer_id in self.verifications:
             return
         limit = self.limit
-        if self.count >= GUARANTEED_PRODUCERS and (limit.used >= limit.maximum or self.count >= limit.maximum // 4):
-            limit.hit_count += 1
-            raise TooManyProducers(f"Partition {self.topic_partition} has too many producer ids for the limit {limit}")
-        limit.used += 1
+        if self.count >= GUARANTEED_PRODUCERS:
+            if self._partition_limit is None or self._partition_limit.maximum != limit.maximum // 4:
+                self.measure()
+            assert self._partition_limit is not None
+            if limit.available(tenant) < 1 or not self._partition_limit.try_acquire(1, tenant):
+                limit.record_hit(tenant)
+                raise TooManyProducers(f"{limit.describe_hit(tenant)} in partition {self.topic_partition}")
+        limit.add(1, tenant)
 
-    def on_append_failed(self, header: BatchHeader, now_ms: int) -> None:
+    def _add_entry(self, producer_id: int, tenant: str) -> ProducerStateEntry:
+        entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
+        guard = self.verifications.guards.get(producer_id)
+        entry.tenant = tenant if guard is None else guard.tenant
+        return entry
+
+    def _should_remember_marker(self, producer_id: int) -> bool:
+        """Return whether a marker creates an entry for a producer that has not written to this partition.
+
+        No tenant pays for such an entry, and a marker cannot be rejected. The entry only fences late batches, which
+        transaction verification does too.
+        """
+        is_scarce = self.limit.is_half_used or self.count >= self.limit.maximum // 8
+        return not is_scarce or self.count < GUARANTEED_PRODUCERS or producer_id in self.verifications
+
+    def on_append_failed(self, header: BatchHeader, now_ms: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
 
         Args:
             header: The batch that failed with a retriable error.
             now_ms: Current time in epoch milliseconds.
+            tenant: The sender of the batch.
         """
         producer_id = header.producer_id
         if producer_id >= 0 and producer_id not in self.producers and not header.attributes & _TRANSACTIONAL_OR_CONTROL:
             try:
-                self.admit(producer_id)
+                self.admit(producer_id, tenant)
             except TooManyProducers:
                 return  # its later batches are rejected too
-            request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False)
+            request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False, tenant)
             self.verifications.get_or_create_guard(request, now_ms)
 
     # --- appends ---
 
     def check(
-        self, header: BatchHeader, origin: AppendOrigin = _CLIENT, marker: EndTxnMarker | None = None
+        self,
+        header: BatchHeader,
+        origin: AppendOrigin = _CLIENT,
+        marker: EndTxnMarker | None = None,
+        tenant: str = UNKNOWN_TENANT,
     ) -> BatchMetadata | None:
         """Validate a batch against the producer state without changing it.
 
@@ -281,6 +330,7 @@ class ProducerStateManager:
             header: The batch header. Batches without a producer ID always pass.
             origin: Source of the batch. Errors are not raised for REPLICATION, since the leader has accepted it.
             marker: The transaction marker if this is a control batch.
+            tenant: The sender of the batch, which is charged for a new producer.
 
         Returns:
             The metadata of the original batch if this one is a duplicate and must not be written, otherwise None.
@@ -296,7 +346,7 @@ class ProducerStateManager:
             return None
         entry = self.producers.get(producer_id)
         if entry is None and origin in (_CLIENT, _COORDINATOR) and not header.attributes & CONTROL_BIT:
-            self.admit(producer_id)
+            self.admit(producer_id, tenant)
             if not header.attributes & TRANSACTIONAL_BIT:
                 self.verifications.check_sequence(header, producer_has_batches=False)  # see on_append_failed
         if header.attributes & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
@@ -304,6 +354,8 @@ class ProducerStateManager:
             if duplicate is not None:
                 return duplicate
         if entry is None:
+            if marker is not None and self._should_remember_marker(producer_id):
+                self.limit.add(1, UNKNOWN_TENANT)
             return None  # the state may have been lost to retention or expiry, so accept any sequence
         if origin is _CLIENT:
             if producer_epoch == entry.producer_epoch:
@@ -392,12 +444,13 @@ class ProducerStateManager:
             return None
         return self._end_transaction(header, marker)
 
-    def append_at(self, header: BatchHeader, base_offset: int) -> None:
+    def append_at(self, header: BatchHeader, base_offset: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Apply a written batch that is not a transaction marker.
 
         Args:
             header: The batch header, whose base offset is ignored.
             base_offset: The offset at which the batch was written.
+            tenant: The sender of the batch.
         """
         attributes, last_offset_delta = header.attributes, header.last_offset_delta
         self.map_end_offset = base_offset + last_offset_delta + 1
@@ -406,7 +459,7 @@ class ProducerStateManager:
             return
         entry = self.producers.get(producer_id)
         if entry is None:
-            entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
+            entry = self._add_entry(producer_id, tenant)
             self.verifications.invalidate(producer_id)
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
@@ -440,7 +493,9 @@ class ProducerStateManager:
     def _end_transaction(self, header: BatchHeader, marker: EndTxnMarker) -> CompletedTxn | None:
         entry = self.producers.get(header.producer_id)
         if entry is None:
-            entry = self.producers[header.producer_id] = ProducerStateEntry(header.producer_id)
+            if not self._should_remember_marker(header.producer_id):
+                return None
+            entry = self._add_entry(header.producer_id, UNKNOWN_TENANT)
         self.verifications.invalidate(header.producer_id)
         first_offset = entry.current_txn_first_offset
         # If the epoch is unchanged the batches are retained, because sequences continue across transactions.
@@ -584,7 +639,7 @@ class ProducerStateManager:
         self.reset(offset)
         self.last_snapshot_offset = offset
         for entry in entries:
-            if not self._is_expired(entry, now_ms):
+            if not _is_expired(entry, now_ms, self.expiration_ms):
                 self.producers[entry.producer_id] = entry
         ongoing = [entry for entry in self.producers.values() if entry.has_ongoing_transaction]
         for entry in sorted(ongoing, key=lambda producer: producer.current_txn_first_offset):
@@ -601,7 +656,7 @@ class ProducerStateManager:
         self.map_end_offset = offset
         self.last_snapshot_offset = 0
 
-    def remove_expired(self, now_ms: int) -> int:
+    def remove_expired(self, now_ms: int, tenant_retention_ms: Mapping[str, int] | None = None) -> int:
         """Remove expired producers without an ongoing transaction, and expired verifications.
 
         A producer's `last_timestamp` is first lowered to `now_ms` if it is in the future. Otherwise one record with a
@@ -609,6 +664,7 @@ class ProducerStateManager:
 
         Args:
             now_ms: Current time in epoch milliseconds.
+            tenant_retention_ms: The expiration times of individual tenants.
 
         Returns:
             The number of producers removed.
@@ -616,14 +672,18 @@ class ProducerStateManager:
         for entry in self.producers.values():
             if entry.last_timestamp > now_ms:
                 entry.last_timestamp = now_ms
-        expired_ids = [key for key, entry in self.producers.items() if self._is_expired(entry, now_ms)]
+        overrides = tenant_retention_ms or {}
+        expired_ids = [
+            key
+            for key, entry in self.producers.items()
+            if _is_expired(entry, now_ms, overrides.get(entry.tenant, self.expiration_ms))
+        ]
         for producer_id in expired_ids:
             del self.producers[producer_id]
-        self.verifications.remove_expired(now_ms - self.expiration_ms)
+        self.verifications.remove_expired(now_ms, self.expiration_ms, overrides)
+        if expired_ids:
+            self._partition_limit = None
         return len(expired_ids)
-
-    def _is_expired(self, entry: ProducerStateEntry, now_ms: int) -> bool:
-        return not entry.has_ongoing_transaction and now_ms - entry.last_timestamp >= self.expiration_ms
 
     @property
     def is_empty(self) -> bool:

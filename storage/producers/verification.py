@@ -10,10 +10,12 @@ a retriable error.
 Source: Kafka's VerificationStateEntry.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.errors import InvalidTxnState, OutOfOrderSequence
+from odradek.storage.limits import UNKNOWN_TENANT
 
 
 class VerificationGuard:
@@ -26,7 +28,7 @@ class VerificationGuard:
         supports_epoch_bump: Whether the producer uses transaction version 2 or later.
     """
 
-    __slots__ = ("lowest_sequence", "producer_epoch", "started_ms", "supports_epoch_bump")
+    __slots__ = ("lowest_sequence", "producer_epoch", "started_ms", "supports_epoch_bump", "tenant")
 
     def __init__(
         self, producer_epoch: int, lowest_sequence: int, started_ms: int, *, supports_epoch_bump: bool
@@ -34,6 +36,7 @@ class VerificationGuard:
         self.producer_epoch = producer_epoch
         self.lowest_sequence = lowest_sequence
         self.started_ms = started_ms
+        self.tenant = UNKNOWN_TENANT
         self.supports_epoch_bump = supports_epoch_bump  # each transaction has a new epoch and starts at sequence 0
 
     def update_lowest_sequence(self, producer_epoch: int, sequence: int) -> None:
@@ -55,6 +58,7 @@ class VerificationRequest(NamedTuple):
     producer_epoch: int
     sequence: int
     supports_epoch_bump: bool
+    tenant: str = UNKNOWN_TENANT
 
 
 _NO_GUARDS: dict[int, VerificationGuard] = {}  # shared by the partitions without verifications, and never modified
@@ -83,6 +87,7 @@ class VerificationTracker:
             guard = VerificationGuard(
                 request.producer_epoch, request.sequence, now_ms, supports_epoch_bump=request.supports_epoch_bump
             )
+            guard.tenant = request.tenant
             self._guards_by_producer_id = self._guards_by_producer_id or {}
             self._guards_by_producer_id[request.producer_id] = guard
         else:
@@ -118,12 +123,12 @@ class VerificationTracker:
         self._guards_by_producer_id.pop(producer_id, None)
         self._guards_by_producer_id = self._guards_by_producer_id or _NO_GUARDS
 
-    def remove_expired(self, cutoff_ms: int) -> None:
-        """Remove abandoned verifications that started at or before `cutoff_ms`."""
+    def remove_expired(self, now_ms: int, expiration_ms: int, tenant_retention_ms: Mapping[str, int]) -> None:
+        """Remove abandoned verifications. `tenant_retention_ms` has the expiration times of individual tenants."""
         self._guards_by_producer_id = {
             producer_id: guard
             for producer_id, guard in self._guards_by_producer_id.items()
-            if guard.started_ms > cutoff_ms
+            if now_ms - guard.started_ms < tenant_retention_ms.get(guard.tenant, expiration_ms)
         } or _NO_GUARDS
 
     def inherit_from(self, previous: "VerificationTracker") -> None:
@@ -133,6 +138,11 @@ class VerificationTracker:
             previous: The tracker of the log that is replaced in a log directory move.
         """
         self._guards_by_producer_id, self.is_required = previous._guards_by_producer_id, previous.is_required
+
+    @property
+    def guards(self) -> Mapping[int, VerificationGuard]:
+        """The guards by producer id."""
+        return self._guards_by_producer_id
 
     def __contains__(self, producer_id: int) -> bool:
         return producer_id in self._guards_by_producer_id

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from odradek.broker.tools.cli import groups as groups_command
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from tests.support import batches
@@ -13,6 +14,7 @@ from tests.support.admin import BROKER, alter_configs
 from tests.support.broker import is_reference_run
 from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.share_queue import join_share_group
 from tests.support.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
@@ -20,8 +22,8 @@ pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such li
 REJECTED = ErrorCode.POLICY_VIOLATION
 
 
-def connect(broker):
-    return RawClient((broker.host, broker.port))
+def connect(broker, source_host="127.0.0.1"):
+    return RawClient((broker.host, broker.port), source_host=source_host)
 
 
 def produce_as(client, producer_id, *, sequence=0, partition=0):
@@ -132,6 +134,35 @@ def test_operator_finds_the_heaviest_tenant_and_raises_its_share_or_the_limit(br
         assert (second.commit("t", 0), third.commit("t", 0)) == (0, REJECTED)
         assert alter_configs(client, "", {limit: "100000"}, resource_type=BROKER).error_code == 0
         assert third.commit("t", 0) == 0
+
+
+def test_operator_finds_and_frees_the_state_of_one_tenant(broker_factory, capsys):
+    broker = broker_factory({"odradek.max.producer.ids": "400", "offsets.topic.num.partitions": "1"})
+    with connect(broker) as light, connect(broker, "127.0.0.2") as heavy:
+        light.create_topic("t")
+        find_coordinator(light, "g")
+        assert produce_as(heavy, 1000).error_code == 0
+        assert "'127.0.0.2'" in [produce_as(heavy, 1001 + index) for index in range(100)][-1].error_message
+        assert produce_as(light, 7).error_code == 0
+        for name, client in (("light", light), ("heavy", heavy)):
+            member = RawClassicMember(client, f"{name}-classic")
+            member.become_stable()
+            assert member.commit("t", 5) == join_consumer_group(client, f"{name}-consumer").error_code == 0
+            join_share_group(client, f"{name}-share", "t", "m")
+            RawProducer(client, name).init()
+        groups_command.run(["--bootstrap-server", f"{broker.host}:{broker.port}", "--list", "--tenant", "127.0.0.2"])
+        assert capsys.readouterr().out.split() == ["heavy-classic", "heavy-consumer"]
+
+        configs = [{"name": "odradek.tenant.retention.ms.overrides", "value": "127.0.0.2:0"}]
+        resources = [{"resource_type": 4, "resource_name": "", "configs": configs}]
+        assert light.request("incremental_alter_configs", 1, resources=resources).responses[0].error_code == 0
+        kept = {"light-classic", "light-consumer", "light-share"}
+        eventually(lambda: {group.group_id for group in light.request("list_groups", 4).groups} == kept, timeout_s=60)
+        eventually(lambda: len(light.request("list_transactions", 0).transaction_states) == 1)
+        response = light.request("describe_producers", 0, topics=[{"name": "t", "partition_indexes": [0]}])
+        assert [producer.producer_id for producer in response.topics[0].partitions[0].active_producers] == [7]
+        assert 5 in fetch_offset(light, "light-classic", "t", stable=False)
+        assert produce_as(heavy, 2000).error_code == 0
 
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")

@@ -30,6 +30,7 @@ COMMITS = st.builds(
         INT64,
         st.sampled_from([-1, -1, 5]),
         st.sampled_from([bytes(16), bytes(range(16))]),
+        st.just(""),
         st.just(-1),
     ),
 )
@@ -99,5 +100,14 @@ def test_offset_decoders_agree_with_the_generic_codec(record, byte):
         assert try_decode(records.parse_offset_key, data) == (key and (key.group, key.topic, key.partition))
     for data in mutations(record.value, byte):
         v = try_decode(decode, OffsetCommitValue, data[1], data, 2)
-        expected = v and (v.offset, v.leader_epoch, v.metadata, v.commit_timestamp, v.expire_timestamp, v.topic_id, 7)
+        expected = v and (
+            v.offset,
+            v.leader_epoch,
+            v.metadata,
+            v.commit_timestamp,
+            v.expire_timestamp,
+            v.topic_id,
+            "",
+            7,
+        )
         assert try_decode(records.parse_offset_value, data, record_offset=7) == expected

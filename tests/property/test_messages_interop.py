@@ -30,6 +30,8 @@ WITHOUT_OWN_TAGS: Atoms = {
     "sequence": st.just(0),
     "leader_epochs": st.builds(list),
     "unavailable_reason": st.just(""),  # our field in DescribeTopicPartitions
+    "tenant": st.just(""),
+    "include_tenants": st.just(False),
 }
 
 

@@ -164,7 +164,7 @@ class GroupOffsetsApi:
                 await asyncio.sleep(0)
         if entries:
             context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries)
+            codes = await self._commit(request, context.api_version, entries, context.tenant)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
         return OffsetCommitResponse(topics=topics)
@@ -210,7 +210,7 @@ class GroupOffsetsApi:
         )
 
     async def _commit(
-        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry]
+        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], tenant: str
     ) -> Sequence[ErrorCode]:
         commit = CommitRequest(
             group_id=request.group_id,
@@ -219,6 +219,7 @@ class GroupOffsetsApi:
             group_instance_id=request.group_instance_id,
             retention_time_ms=request.retention_time_ms,
             entries=entries,
+            tenant=tenant,
             supports_member_epochs=version >= FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS,
         )
         try:
@@ -295,6 +296,7 @@ class GroupOffsetsApi:
                 require_stable=require_stable,
                 member_id=requester.member_id,
                 member_epoch=requester.member_epoch,
+                tenant=context.tenant,
             )
         except CoordinatorError as exc:
             return _GroupFetchResult(exc.error_code, [])
@@ -447,7 +449,7 @@ class TxnOffsetCommitApi:
                 await asyncio.sleep(0)
         if entries:
             context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries)
+            codes = await self._commit(request, context.api_version, entries, context.tenant)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
         return TxnOffsetCommitResponse(topics=topics)
@@ -482,7 +484,7 @@ class TxnOffsetCommitApi:
         return TxnOffsetCommitResponseTopic(name=requested.name, partitions=partition_responses)
 
     async def _commit(
-        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry]
+        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], tenant: str
     ) -> Sequence[ErrorCode]:
         commit = CommitRequest(
             group_id=request.group_id,
@@ -491,12 +493,14 @@ class TxnOffsetCommitApi:
             group_instance_id=request.group_instance_id,
             retention_time_ms=NO_RETENTION_TIME,
             entries=entries,
+            tenant=tenant,
         )
         producer = TransactionalProducer(
             request.transactional_id,
             request.producer_id,
             request.producer_epoch,
             _get_transaction_supported_operation(version),
+            tenant,
         )
         try:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
@@ -542,7 +546,13 @@ class OffsetDeleteApi:
         ]
         context.continues_after_disconnect = True
         try:
-            codes = dict(zip(existing, await self._coordinator.delete_offsets(request.group_id, existing), strict=True))
+            codes = dict(
+                zip(
+                    existing,
+                    await self._coordinator.delete_offsets(request.group_id, existing, context.tenant),
+                    strict=True,
+                )
+            )
         except CoordinatorError as exc:
             return OffsetDeleteResponse(error_code=exc.error_code)
         return OffsetDeleteResponse(

@@ -136,6 +136,7 @@ class ShareGroupApi:
             topic_names=None if names is None else frozenset(names),
             client_id=context.client_id,
             client_host=f"/{context.client_host}",
+            tenant=context.tenant,
         )
         try:
             validate_share_heartbeat(heartbeat)
@@ -289,7 +290,7 @@ class ShareGroupApi:
         try:
             if not await self._coordinator.ensure_topic():
                 raise CoordinatorNotAvailable
-            failures = await self._coordinator.share_groups.alter_offsets(group_id, start_offsets)
+            failures = await self._coordinator.share_groups.alter_offsets(group_id, start_offsets, context.tenant)
         except CoordinatorError as exc:
             code = exc.error_code
             return AlterShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)
@@ -328,7 +329,7 @@ class ShareGroupApi:
         }
         topic_ids = {topic_id async for code, topic_id, _ in sliced(resolved.values()) if not code}
         try:
-            outcomes = await self._coordinator.share_groups.delete_offsets(request.group_id, topic_ids)
+            outcomes = await self._coordinator.share_groups.delete_offsets(request.group_id, topic_ids, context.tenant)
         except CoordinatorError as exc:
             code = exc.error_code
             return DeleteShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)

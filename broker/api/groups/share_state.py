@@ -53,9 +53,11 @@ class ShareStateApi:
 
     Args:
         coordinator: This broker's share coordinator.
+        peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
     """
 
-    def __init__(self, coordinator: ShareCoordinator) -> None:
+    def __init__(self, coordinator: ShareCoordinator, peer_listener: str | None = None) -> None:
+        self._peer_listener = peer_listener
         self._coordinator = coordinator
 
     async def handle_share_state(self, request: Any, context: RequestContext) -> Any:
@@ -69,12 +71,15 @@ class ShareStateApi:
             return RESPONSES[api_key]()
 
         pacer = _WritePacer()
+        is_from_peer = context.listener.name == self._peer_listener
 
         async def execute(topic_id: bytes, row: Any) -> tuple[int, Outcome]:
             if not is_authorized:
                 code = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
                 return row.partition, (code, code.text)
             key = SharePartitionKey(request.group_id, topic_id, row.partition)
+            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE and not (is_from_peer and row.tenant):
+                row.tenant = context.tenant
             try:
                 if api_key is not ApiKey.WRITE_SHARE_GROUP_STATE:
                     return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))

@@ -358,7 +358,9 @@ class ProduceApi:
                 continue
             if producer is None:
                 transactional_id = call.transactional_id or ""
-                producer = TransactionalProducer(transactional_id, header.producer_id, header.producer_epoch, operation)
+                producer = TransactionalProducer(
+                    transactional_id, header.producer_id, header.producer_epoch, operation, context.tenant
+                )
             elif header.producer_id != producer.producer_id or header.producer_epoch != producer.producer_epoch:
                 message = "All transactional batches of a request must come from one producer."
                 progress.appends = _reject_request(call, ErrorCode.INVALID_PRODUCER_ID_MAPPING, message)
@@ -433,6 +435,8 @@ class ProduceApi:
                 partition.ensure_leader()
                 self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
                 return
+            if validation is not None:
+                validation.tenant = context.tenant
             if append.guard is None:
                 result = partition.append(append.records, acks=call.acks, validated=validation)
             else:
@@ -507,6 +511,7 @@ async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
         await append.partition.durability.wait_to_produce(progress.size_bytes, progress.context.tenant)
     except StorageError as failure:
         if isinstance(append.validation, ValidatedBatch):
+            append.validation.tenant = progress.context.tenant
             append.partition.log.on_append_failed(append.validation)
         append.validation = failure.with_traceback(None)
 

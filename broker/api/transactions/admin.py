@@ -144,6 +144,7 @@ class TransactionAdminApi:
                 transaction_filter,
                 request.transactional_id_pattern or "",
                 context.get_filter(TRANSACTIONAL_ID_DESCRIBE),
+                context.tenant,
             )
         except CoordinatorError as exc:
             return ListTransactionsResponse(error_code=exc.error_code)
@@ -250,7 +251,7 @@ class PartitionTransactionsApi:
             partition = self._partitions.get(*tp)
             partition.ensure_leader(leader_epoch)
             if is_manual:  # the limit must not keep a coordinator from completing a transaction
-                partition.log.admit_producer(marker.producer_id)
+                partition.log.admit_producer(marker.producer_id, context.tenant)
             await self._marker_appender.write_marker(
                 tp,
                 marker.producer_id,

@@ -68,6 +68,7 @@ class TransactionsApi:
         coordinator: The transaction coordinator.
         group_coordinator: Maps a group id to its __consumer_offsets partition.
         image: Returns the current metadata image.
+        peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
     """
 
     def __init__(
@@ -75,7 +76,9 @@ class TransactionsApi:
         coordinator: TransactionCoordinator,
         group_coordinator: GroupCoordinator,
         image: Callable[[], MetadataImage],
+        peer_listener: str | None = None,
     ) -> None:
+        self._peer_listener = peer_listener
         self._coordinator = coordinator
         self._group_coordinator = group_coordinator
         self._image = image
@@ -130,6 +133,7 @@ class TransactionsApi:
             return await self._coordinator.verify(
                 transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
             )
+        is_from_peer = version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION and context.listener.name == self._peer_listener
         try:
             await self._coordinator.add_partitions(
                 transaction.transactional_id,
@@ -138,6 +142,7 @@ class TransactionsApi:
                 client_transaction_version=TRANSACTION_VERSION_2
                 if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION
                 else 0,
+                tenant=transaction.tenant if is_from_peer else context.tenant,
             )
         except CoordinatorError as exc:
             return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
@@ -167,7 +172,9 @@ class TransactionsApi:
                 raise CoordinatorNotAvailable
             partition = TopicPartition(GROUP_METADATA_TOPIC, self._group_coordinator.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
-            await self._coordinator.add_partitions(request.transactional_id, producer, (partition,))
+            await self._coordinator.add_partitions(
+                request.transactional_id, producer, (partition,), tenant=context.tenant
+            )
         except CoordinatorError as exc:
             code = to_versioned_error_code(exc, context.api_version, FIRST_VERSION_WITH_PRODUCER_FENCED)
             return AddOffsetsToTxnResponse(error_code=code)
@@ -188,6 +195,7 @@ class TransactionsApi:
                 client_transaction_version=TRANSACTION_VERSION_2
                 if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
                 else 0,
+                tenant=context.tenant,
             )
         except CoordinatorError as exc:
             return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
@@ -262,6 +270,7 @@ class InitProducerIdApi:
                     request.transactional_id,
                     request.transaction_timeout_ms,
                     ProducerIdAndEpoch(request.producer_id, request.producer_epoch) if has_id else None,
+                    context.tenant,
                 )
         except CoordinatorError as exc:
             return _build_init_error_response(

@@ -114,7 +114,7 @@ class PeerClient:
         self._config = ClientConfig(
             client_id=f"odradek-broker-{node_id}", max_response_bytes=MAX_RESPONSE_BYTES, sasl=security.login
         )
-        self._listener_name = listener_name
+        self.listener_name = listener_name
         self._get_tls_context = security.get_tls_context
         self._image = image
         self._run_in_executor = run_in_executor
@@ -191,7 +191,7 @@ class PeerClient:
     def _report(self, level: int, event: str, node_id: int, reason: str) -> None:
         self.failure_count += 1
         if self._failure_log.allow(loop_time_s(), (node_id, event)):
-            logger.log(level, "%s node_id=%d listener=%s reason=%s", event, node_id, self._listener_name, reason)
+            logger.log(level, "%s node_id=%d listener=%s reason=%s", event, node_id, self.listener_name, reason)
 
     def _get_peer(self, node_id: int) -> _Peer:
         broker, peer = self._image().brokers.get(node_id), self._peers.get(node_id)
@@ -200,7 +200,7 @@ class PeerClient:
         if self._is_closed or broker is None or broker.fenced:
             raise PeerUnavailable(f"broker {node_id} is not available")
         if node_id not in self._peers:
-            endpoint = broker.endpoint(self._listener_name)
+            endpoint = broker.endpoint(self.listener_name)
             if endpoint is None:
                 raise BrokerConnectionError("it does not advertise the inter-broker listener")
             self._peers[node_id] = _Peer(broker.epoch, endpoint)

@@ -45,6 +45,7 @@ from odradek.protocol.messages.write_txn_markers import (
     WriteTxnMarkersRequest,
 )
 from odradek.storage.env.clock import Rng
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 from odradek.storage.types import TopicPartition
 
@@ -187,16 +188,20 @@ class VerificationRouter:
         partitions: Collection[TopicPartition],
         *,
         add: bool,
+        tenant: str = UNKNOWN_TENANT,
     ) -> Mapping[TopicPartition, ErrorCode]:
         """Verify like `TransactionCoordinator.verify`. Without a response, return COORDINATOR_NOT_AVAILABLE."""
         node_id = self._find_coordinator(transactional_id)
         if node_id == self._node_id:
-            return await self._verify_locally(transactional_id, producer_id, producer_epoch, partitions, add=add)
+            return await self._verify_locally(
+                transactional_id, producer_id, producer_epoch, partitions, add=add, tenant=tenant
+            )
         transaction = AddPartitionsToTxnTransaction(
             transactional_id=transactional_id,
             producer_id=producer_id,
             producer_epoch=producer_epoch,
             verify_only=not add,
+            tenant=tenant,
             topics=[
                 AddPartitionsToTxnTopic(name=topic, partitions=indexes)
                 for topic, indexes in group_by_topic(partitions).items()

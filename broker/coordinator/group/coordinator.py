@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from operator import methodcaller
 from typing import TYPE_CHECKING, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -27,6 +28,7 @@ from odradek.broker.coordinator.errors import (
     UnknownMemberId,
     WriteFailed,
 )
+from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.classic.requests import (
     JoinRequest,
     JoinResult,
@@ -41,6 +43,7 @@ from odradek.broker.coordinator.group.consumer.requests import (
     ConsumerHeartbeatRequest,
     ConsumerHeartbeatResult,
 )
+from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.offsets import (
     OffsetFetchTopicQuery,
     OffsetFetchTopicResult,
@@ -48,6 +51,7 @@ from odradek.broker.coordinator.group.offsets import (
 )
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, GroupCoordinatorShard
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
 from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
@@ -58,6 +62,7 @@ from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.builders import build_per_group_config
@@ -65,6 +70,7 @@ from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, Pe
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.clock import Rng
 from odradek.storage.errors import StorageError
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -116,6 +122,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         list_end_offsets: Provides the end offsets for the lag of share groups.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
+        threads: Divides the executor's threads among tenants. None if no other coordinator shares them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
@@ -142,6 +149,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         list_end_offsets: ListEndOffsets,
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
+        threads: FairSemaphore | None = None,
         max_batch_bytes: int = 1_000_000,
         shards_move: bool = False,
     ) -> None:
@@ -161,6 +169,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             now_ms=now_ms,
             new_uuid=new_uuid,
             limits=limits,
+            threads=threads,
         )
         self._verifier = verifier
         self._new_uuid = new_uuid
@@ -172,6 +181,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             internal_topics,
             now_ms=now_ms,
             max_batch_bytes=max_batch_bytes,
+            limits=self._context.limits,
         )
         self.group_stats = self._context.stats
         self._expiration_timer = self._timers.create_timer(self._expire_periodically)
@@ -286,11 +296,18 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         partition = await self._ensure_topic_and_get_partition(request.group_id)
         group_id = request.group_id
         while self._runtime.get_shard(partition).has_replaceable_group(group_id):
-            await self._runtime.execute(partition, lambda shard: shard.delete_replaceable_group(group_id))
+            await self._runtime.execute(
+                partition,
+                lambda shard: shard.delete_replaceable_group(group_id),
+                tenant=request.tenant,
+                size_bytes=len(group_id),
+            )
         return await self._execute_and_await_response(
             partition,
             lambda shard, respond: shard.join(request, respond),
             lambda code: JoinResult(code, request.member_id),
+            tenant=request.tenant,
+            size_bytes=request_bytes(request),
         )
 
     async def sync(self, request: SyncRequest) -> SyncResult:
@@ -308,8 +325,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(request.group_id)
         partition = self._partition_for_member_request(request.group_id)
+        size_bytes = _fields_bytes(request) + sum(map(_fields_bytes, request.assignments.items()))
         return await self._execute_and_await_response(
-            partition, lambda shard, respond: shard.sync(request, respond), SyncResult
+            partition,
+            lambda shard, respond: shard.sync(request, respond),
+            SyncResult,
+            tenant=request.tenant,
+            size_bytes=size_bytes,
         )
 
     async def _execute_and_await_response(
@@ -317,6 +339,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         partition: int,
         operation: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         build_error_response: Callable[[ErrorCode], R],
+        *,
+        tenant: str,
+        size_bytes: int,
     ) -> R:
         """Run `operation` on the shard for a JoinGroup or SyncGroup request and wait for its response.
 
@@ -326,7 +351,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         response_future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         try:
             write_future = self._runtime.schedule(
-                partition, lambda shard: operation(shard, lambda response: _complete_future(response_future, response))
+                partition,
+                lambda shard: operation(shard, lambda response: _complete_future(response_future, response)),
+                tenant=tenant,
+                size_bytes=size_bytes,
             )
         except WriteFailed as error:
             _complete_future(response_future, build_error_response(error.error_code))
@@ -350,7 +378,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             response_future.set_exception(error)
 
     async def heartbeat(
-        self, group_id: str, member_id: str, group_instance_id: str | None, generation_id: int
+        self,
+        group_id: str,
+        member_id: str,
+        group_instance_id: str | None,
+        generation_id: int,
+        tenant: str = UNKNOWN_TENANT,
     ) -> ErrorCode:
         """Handle a classic Heartbeat and reset the member's session timeout.
 
@@ -359,6 +392,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             member_id: Id assigned by JoinGroup.
             group_instance_id: Static instance id, or None for a dynamic member.
             generation_id: The member's current generation.
+            tenant: The sender of the request.
 
         Returns:
             REBALANCE_IN_PROGRESS if the member must rejoin, otherwise NONE. Also NONE while the shard is loading,
@@ -373,16 +407,21 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return await self._runtime.execute(
                 partition,
                 lambda shard: shard.heartbeat(group_id, member_id, group_instance_id, generation_id),
+                tenant=tenant,
+                size_bytes=len(group_id) + len(member_id) + len(group_instance_id or ""),
             )
         except CoordinatorLoadInProgress:
             return ErrorCode.NONE
 
-    async def leave(self, group_id: str, leaving: Sequence[LeavingMember]) -> list[LeaveResult]:
+    async def leave(
+        self, group_id: str, leaving: Sequence[LeavingMember], tenant: str = UNKNOWN_TENANT
+    ) -> list[LeaveResult]:
         """Handle LeaveGroup.
 
         Args:
             group_id: The group to leave.
             leaving: Members to remove.
+            tenant: The sender of the request.
 
         Returns:
             One result per member, in request order.
@@ -399,7 +438,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return await _run_in_chunks(
             group_id,
             leaving,
-            lambda chunk: self._runtime.execute(partition, lambda shard: shard.leave(group_id, chunk)),
+            lambda chunk: self._runtime.execute(
+                partition,
+                lambda shard: shard.leave(group_id, chunk),
+                tenant=tenant,
+                size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
+            ),
         )
 
     async def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
@@ -415,7 +459,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
         partition = await self._prepare_heartbeat(request)
-        return await self._runtime.execute(partition, lambda shard: shard.consumer_group_heartbeat(request))
+        return await self._runtime.execute(
+            partition,
+            lambda shard: shard.consumer_group_heartbeat(request),
+            tenant=request.tenant,
+            size_bytes=request_bytes(request),
+        )
 
     async def share_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
         """Handle ShareGroupHeartbeat. A joining member creates the group if necessary.
@@ -446,9 +495,17 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """The requests that change or read the state of share-partitions, imported on first use."""
         from odradek.broker.coordinator.group.share.service import ShareGroupService
 
-        async def execute(group_id: str, operation: Callable[[ShareGroupManager], CoordinatorResult[R]]) -> R:
+        async def execute(
+            group_id: str,
+            operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
+            tenant: str,
+            size_bytes: int = 0,
+        ) -> R:
             return await self._runtime.execute(
-                self.partition_for(group_id), lambda shard: operation(shard.share_manager)
+                self.partition_for(group_id),
+                lambda shard: operation(shard.share_manager),
+                tenant=tenant,
+                size_bytes=len(group_id) + size_bytes,
             )
 
         async def flush(group_id: str) -> None:
@@ -494,7 +551,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
-        return await self._runtime.execute(partition, lambda shard: shard.commit_offsets(request), is_batchable=True)
+        return await self._runtime.execute(
+            partition,
+            lambda shard: shard.commit_offsets(request),
+            is_batchable=True,
+            tenant=request.tenant,
+            size_bytes=_commit_bytes(request),
+        )
 
     async def commit_transactional_offsets(
         self, request: CommitRequest, producer: TransactionalProducer
@@ -534,6 +597,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition,
             lambda shard: shard.commit_transactional_offsets(request),
             TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
+            tenant=request.tenant,
+            size_bytes=_commit_bytes(request),
         )
 
     async def end_transaction(self, partition: int, marker: TransactionMarker) -> None:
@@ -561,6 +626,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         require_stable: bool,
         member_id: str | None = None,
         member_epoch: int = -1,
+        tenant: str = UNKNOWN_TENANT,
     ) -> Collection[OffsetFetchTopicResult]:
         """Handle OffsetFetch for one group.
 
@@ -570,6 +636,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             require_stable: Wait for in-flight writes and flag partitions with pending transactional commits.
             member_id: Consumer group member to validate, or None.
             member_epoch: That member's epoch, or -1.
+            tenant: The sender of the request.
 
         Returns:
             Offsets by topic. Partitions without a commit have offset -1.
@@ -590,15 +657,22 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return shard.offsets.fetch(group_id, topics, require_stable=require_stable)
 
         if require_stable:
-            return await self._runtime.execute(partition, lambda shard: CoordinatorResult(fetch(shard)))
+            size_bytes = len(group_id) + len(member_id or "")
+            size_bytes += sum(len(query.topic) + ENTRY_BYTES * (1 + len(query.partitions)) for query in topics or ())
+            return await self._runtime.execute(
+                partition, lambda shard: CoordinatorResult(fetch(shard)), tenant=tenant, size_bytes=size_bytes
+            )
         return fetch(self._runtime.get_shard(partition))
 
-    async def delete_offsets(self, group_id: str, partitions: Sequence[tuple[str, int]]) -> list[ErrorCode]:
+    async def delete_offsets(
+        self, group_id: str, partitions: Sequence[tuple[str, int]], tenant: str = UNKNOWN_TENANT
+    ) -> list[ErrorCode]:
         """Handle OffsetDelete.
 
         Args:
             group_id: The group that owns the offsets.
             partitions: (topic, partition) pairs.
+            tenant: The sender of the request.
 
         Returns:
             One error code per partition, in request order.
@@ -613,7 +687,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return await _run_in_chunks(
             group_id,
             partitions,
-            lambda chunk: self._runtime.execute(partition, lambda shard: shard.delete_offsets(group_id, chunk)),
+            lambda chunk: self._runtime.execute(
+                partition,
+                lambda shard: shard.delete_offsets(group_id, chunk),
+                tenant=tenant,
+                size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
+            ),
         )
 
     def on_topics_deleted(self, topic_ids: dict[str, bytes]) -> None:
@@ -628,7 +707,30 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""
-        await self._submit_to_all_shards(lambda shard: shard.expire_offsets())
+        await self._submit_to_all_shards(lambda shard: shard.expire_offsets({}))
+
+    async def expire_tenants(self, retention_ms: Mapping[str, int]) -> None:
+        """Delete the offsets and groups that are past the retention of their tenant.
+
+        Args:
+            retention_ms: The retention by tenant. 0 also removes the tenant's members and its empty share groups.
+
+        Raises:
+            CoordinatorError: A shard has become unavailable.
+        """
+        evicted = {tenant for tenant, duration_ms in retention_ms.items() if not duration_ms}
+        for shard in self.shards() if evicted else ():
+            async for group in sliced(list(shard.all_groups())):
+                holders = {member_id: member.tenant for member_id, member in group.members.items()}
+                if isinstance(group, ClassicGroup):
+                    holders |= {member_id: pending.tenant for member_id, pending in group.pending_members.items()}
+                async for member_id in sliced([key for key, tenant in holders.items() if tenant in evicted]):
+                    operation = methodcaller("evict_member", group.group_id, member_id)
+                    await self._runtime.execute(self.partition_for(group.group_id), operation)
+                share_group = shard.share_groups.get(group.group_id)
+                if share_group is not None and evicted >= {share_group.tenant, *share_group.topic_tenants.values()}:
+                    await self.delete_groups([group.group_id])
+        await self._submit_to_all_shards(lambda shard: shard.expire_offsets(retention_ms))
 
     def _expire_periodically(self) -> None:
         self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)
@@ -685,11 +787,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if shards != self.shards():  # an unloaded shard has no groups
             raise CoordinatorLoadInProgress
 
-    async def delete_groups(self, group_ids: Sequence[str]) -> dict[str, ErrorCode]:
+    async def delete_groups(self, group_ids: Sequence[str], tenant: str = UNKNOWN_TENANT) -> dict[str, ErrorCode]:
         """Delete empty groups and their offsets.
 
         Args:
             group_ids: Groups to delete; duplicates are ignored.
+            tenant: The sender of the request.
 
         Returns:
             An error code per group, in request order.
@@ -706,24 +809,40 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         for partition, partition_group_ids in by_partition.items():
             for start in range(0, len(partition_group_ids), GROUPS_PER_DELETION):
                 chunk = partition_group_ids[start : start + GROUPS_PER_DELETION]
-                codes.update(await self._delete_groups_in_partition(partition, chunk))
+                codes.update(await self._delete_groups_in_partition(partition, chunk, tenant))
                 if len(codes) > 1:
                     await asyncio.sleep(0)
         return codes
 
-    async def _delete_groups_in_partition(self, partition: int, group_ids: list[str]) -> dict[str, ErrorCode]:
+    async def _delete_groups_in_partition(
+        self, partition: int, group_ids: list[str], tenant: str
+    ) -> dict[str, ErrorCode]:
         try:
-            codes = await self._runtime.execute(partition, lambda shard: shard.delete_groups(group_ids))
+            codes = await self._runtime.execute(
+                partition,
+                lambda shard: shard.delete_groups(group_ids),
+                tenant=tenant,
+                size_bytes=_fields_bytes(group_ids),
+            )
         except CoordinatorError as error:
             return dict.fromkeys(group_ids, error.error_code)
         for group_id in group_ids:
             if group_id not in codes:
                 try:
-                    await self.share_groups.delete_group(group_id)
+                    await self.share_groups.delete_group(group_id, tenant)
                     codes[group_id] = ErrorCode.NONE
                 except CoordinatorError as error:
                     codes[group_id] = error.error_code
         return codes
+
+
+def _fields_bytes(fields: Iterable[object]) -> int:
+    return ENTRY_BYTES + sum([len(field) for field in fields if isinstance(field, (str, bytes))])
+
+
+def _commit_bytes(request: CommitRequest) -> int:
+    size = len(request.group_id) + len(request.member_id) + len(request.group_instance_id or "")
+    return size + sum([2 * ENTRY_BYTES + len(entry.metadata) for entry in request.entries])
 
 
 def _chunk_size(group_id: str) -> int:

@@ -1,99 +1,139 @@
-"""Memory estimates and admission checks for groups, members and committed offsets.
+"""Memory estimates and admission checks for groups and their members.
 
-Only requests are checked. Replay is not, so a limit never drops existing state.
+A group is held by the tenant that created it, a member by the tenant that last changed it, and the assignments of a
+classic group by the leader that sent them. Tenants that share a group therefore each pay for their own part.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sized
+from collections.abc import Collection, Iterable, Iterator
 from sys import getsizeof
 
-from odradek.broker.coordinator.errors import acquire_or_reject
-from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember
+from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, Protocols, SyncRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, target_bytes
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.limits import UNKNOWN_TENANT
 
 AnyGroup = ClassicGroup | ConsumerGroup
 
 GROUP_BYTES = 1_200
 MEMBER_BYTES = 600
-ENTRY_BYTES = 100
-"""One subscribed topic, protocol or assigned partition, excluding its name."""
-MIN_METADATA_BYTES = 1_024
-"""Every subscription and assignment counts as at least this size, so that groups can rebalance at the limit."""
 
 
-def admit_group(limits: ResourceLimits, group_id: str) -> None:
-    """Account for a new group, or raise ApiError."""
-    acquire_or_reject(limits.groups, group_bytes(group_id), ErrorCode.POLICY_VIOLATION)
+def admit_group(admission: Admission, group_id: str) -> None:
+    """Charge for a new group, or raise CoordinatorError."""
+    admission.acquire(admission.limits.groups, _group_bytes(group_id))
 
 
-def admit_join(limits: ResourceLimits, group: AnyGroup | None, request: JoinRequest) -> None:
-    """Account for the growth that a JoinGroup request may cause, or raise ApiError."""
+def admit_join(admission: Admission, group: AnyGroup | None, request: JoinRequest) -> JoinRequest:
+    """Charge for a JoinGroup request, or raise CoordinatorError. Return it with the member's holder as its tenant."""
     member = _find_member(group, request.member_id, request.group_instance_id)
-    previous_size = 0
-    if member is not None:
-        previous_size = _stored_member_bytes(member)
-    elif isinstance(group, ClassicGroup) and request.member_id in group.pending_members:
-        previous_size = _member_bytes((request.member_id,))
-    elif request.member_id and not isinstance(group, ConsumerGroup):
-        return  # an unknown member id is rejected
-    elif group is None:
-        admit_group(limits, request.group_id)
     member_id = request.member_id or request.group_instance_id or request.client_id
-    texts = (member_id, request.group_instance_id, request.client_id, request.protocol_type)
-    _admit_member(limits, _member_bytes(texts, request.protocols), previous_size)
-
-
-def admit_sync(limits: ResourceLimits, group: ClassicGroup, request: SyncRequest) -> None:
-    """Account for the assignments in the leader's SyncGroup request, or raise ApiError."""
-    growth = sum(
-        _assignment_bytes(request.assignments.get(member_id, b"")) - _assignment_bytes(member.assignment)
-        for member_id, member in group.members.items()
+    size = _member_bytes(
+        (member_id, request.group_instance_id, request.client_id, request.protocol_type), request.protocols
     )
-    acquire_or_reject(limits.members, growth, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+    holder, previous_size = request.tenant, 0
+    if member is not None:
+        holder, previous_size = member.tenant, _stored_member_bytes(member)
+    elif isinstance(group, ClassicGroup) and request.member_id in group.pending_members:
+        holder, previous_size = group.pending_members[request.member_id].tenant, _member_bytes((request.member_id,))
+    elif request.member_id and not isinstance(group, ConsumerGroup):
+        return request  # an unknown member id is rejected
+    elif group is None:
+        admit_group(admission, request.group_id)
+    only_gets_id = not request.member_id and request.group_instance_id is None and request.requires_known_member_id
+    if only_gets_id and size <= admission.limits.members.available(request.tenant):
+        size = 0 if isinstance(group, ConsumerGroup) else _member_bytes((member_id,))
+    return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
 
 
-def admit_heartbeat(limits: ResourceLimits, group: AnyGroup | None, request: ConsumerHeartbeatRequest) -> None:
-    """Account for the growth that a ConsumerGroupHeartbeat request may cause, or raise ApiError."""
+def admit_sync(admission: Admission, group: ClassicGroup, request: SyncRequest) -> SyncRequest:
+    """Charge for the assignments in a SyncGroup request, or raise CoordinatorError. Return it with their holder."""
+    if group.leader_id != request.member_id or group.state is not ClassicGroupState.COMPLETING_REBALANCE:
+        return request
+    holder = admission.replace(
+        admission.limits.members,
+        sum(_excess_bytes(request.assignments.get(member_id, b"")) for member_id in group.members),
+        holder=group.assignment_tenant,
+        previous_size=sum(_excess_bytes(member.assignment) for member in group.members.values()),
+        code=ErrorCode.COORDINATOR_NOT_AVAILABLE,
+    )
+    return request._replace(tenant=holder)
+
+
+def admit_heartbeat(
+    admission: Admission, group: AnyGroup | None, request: ConsumerHeartbeatRequest
+) -> ConsumerHeartbeatRequest:
+    """Charge for a heartbeat, or raise CoordinatorError. Return it with the member's holder as its tenant."""
     member = _find_member(group, request.member_id, request.instance_id)
     names, regex, rack_id = request.topic_names, request.topic_regex, request.rack_id
     if request.epoch != JOIN_GROUP_MEMBER_EPOCH:
         if request.epoch < 0 or not isinstance(member, ConsumerGroupMember):
-            return  # leaving or unknown
-        if not (names or regex or rack_id) and request.client_id == member.client_id:
-            return
+            return request  # leaving or unknown
+        if (
+            not (names or regex or rack_id)
+            and request.client_id == member.client_id
+            and request.tenant == member.tenant
+        ):
+            return request
     if group is None:
-        admit_group(limits, request.group_id)
+        admit_group(admission, request.group_id)
     if isinstance(member, ConsumerGroupMember):  # omitted fields are unchanged
         names, regex, rack_id = names or member.topic_names, regex or member.topic_regex, rack_id or member.rack_id
     size = _member_bytes((request.member_id, request.instance_id, request.client_id, rack_id, regex), (), names or ())
-    _admit_member(limits, size, 0 if member is None else _stored_member_bytes(member))
+    holder, previous_size = (request.tenant, 0) if member is None else (member.tenant, _stored_member_bytes(member))
+    return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
 
 
-def group_bytes(group_id: str) -> int:
-    """Estimate the memory of a group without members and offsets."""
-    return GROUP_BYTES + getsizeof(group_id)
-
-
-def measure_members(group: AnyGroup) -> Iterator[int]:
-    """Yield parts of the estimated memory of a group's members. The group may change between two parts."""
+def measure_group(limits: ResourceLimits, group: AnyGroup) -> Iterator[Usage]:
+    """Yield parts of the estimated memory of a group and its members. The group may change between two parts."""
+    yield limits.groups, _group_bytes(group.group_id), group.tenant
+    limit = limits.members
     if isinstance(group, ClassicGroup):
         if group.protocol_type is not None:
-            yield getsizeof(group.protocol_type) + ENTRY_BYTES * len(group.subscribed_topics or ())
-        for member_id in list(group.pending_members):
-            yield _member_bytes((member_id,))
+            yield limit, getsizeof(group.protocol_type), group.protocol_tenant
+            yield limit, *measure_subscribed_topics(group)
+        for member_id, pending in list(group.pending_members.items()):
+            yield limit, _member_bytes((member_id,)), pending.tenant
         for classic_member in list(group.members.values()):
-            yield _stored_member_bytes(classic_member) + _assignment_bytes(classic_member.assignment)
-    else:
-        yield ENTRY_BYTES * sum(len(resolved.topics) for resolved in group.resolved_regexes.values())
+            yield limit, _stored_member_bytes(classic_member) + MIN_METADATA_BYTES, classic_member.tenant
+            if excess := _excess_bytes(classic_member.assignment):
+                yield limit, excess, group.assignment_tenant
+    elif group.members:
+        yield limit, max(0, group.reserved_assignment_bytes - target_bytes(group)), group.assignment_tenant
+        regexes = dict(group.resolved_regexes)  # each is held by its first subscriber
         for member in list(group.members.values()):
-            assignments = (member.assigned, member.pending_revocation, group.target_assignment(member))
-            yield _stored_member_bytes(member) + sum(map(_partitions_bytes, assignments))
+            size = _stored_member_bytes(member) + assignment_bytes(member.pending_revocation) // 2
+            size += max(assignment_bytes(member.assigned), assignment_bytes(group.target_assignment(member)))
+            if resolved := regexes.pop(member.topic_regex or "", None):
+                size += ENTRY_BYTES * len(resolved.topics)
+            yield limit, size, member.tenant
+
+
+def request_bytes(request: JoinRequest | ConsumerHeartbeatRequest) -> int:
+    """Estimate the memory of a queued request."""
+    texts = (request.group_id, request.member_id, request.client_id)
+    if isinstance(request, JoinRequest):
+        return _member_bytes(
+            (*texts, request.group_instance_id, request.protocol_type, request.reason), request.protocols
+        )
+    size = _member_bytes(
+        (*texts, request.instance_id, request.rack_id, request.topic_regex), (), request.topic_names or ()
+    )
+    return size + (assignment_bytes(request.owned_partitions) if request.owned_partitions else 0)
+
+
+def _group_bytes(group_id: str) -> int:
+    return GROUP_BYTES + getsizeof(group_id)
 
 
 def _find_member(
@@ -104,10 +144,15 @@ def _find_member(
     return group.members.get(member_id if instance_id is None else group.static_members.get(instance_id, member_id))
 
 
-def _admit_member(limits: ResourceLimits, size: int, previous_size: int) -> None:
+def _admit_member(admission: Admission, size: int, holder: str, previous_size: int) -> str:
     # Clients treat GROUP_MAX_SIZE_REACHED as fatal, so a running consumer gets a retriable error instead.
     code = ErrorCode.COORDINATOR_NOT_AVAILABLE if previous_size else ErrorCode.GROUP_MAX_SIZE_REACHED
-    acquire_or_reject(limits.members, size - previous_size, code)
+    limit = admission.limits.members
+    holder = admission.replace(limit, size, holder=holder, previous_size=previous_size, code=code)
+    if holder in (admission.tenant, UNKNOWN_TENANT):
+        return holder
+    admission.acquire(limit, size, code)  # another tenant must not pay for the assignment that this request causes
+    return admission.tenant
 
 
 def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> int:
@@ -125,9 +170,5 @@ def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics
     return MEMBER_BYTES + max(size, MIN_METADATA_BYTES)
 
 
-def _assignment_bytes(assignment: bytes) -> int:
-    return max(len(assignment), MIN_METADATA_BYTES)
-
-
-def _partitions_bytes(assignment: Mapping[bytes, Sized]) -> int:
-    return ENTRY_BYTES * (3 * len(assignment) + sum(map(len, assignment.values())))
+def _excess_bytes(assignment: bytes) -> int:
+    return max(0, len(assignment) - MIN_METADATA_BYTES)

@@ -19,18 +19,22 @@ from typing import Final, NamedTuple
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.records import NO_TIMESTAMP, CommittedOffset, OffsetKey, offset_tombstone
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.usage import Usage
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.limits import UNKNOWN_TENANT
 
 logger = logging.getLogger(__name__)
 
 OFFSET_BYTES: Final = 250
 TOPIC_BYTES: Final = 450
 """The estimated memory for each topic of a group, excluding its name and offsets."""
-SHORT_METADATA_LENGTH: Final = 64
-"""Metadata up to this length is not counted, so that ordinary commits continue at the limit."""
+SHORT_METADATA_BYTES: Final = 113
+"""Metadata of up to 64 ASCII characters counts as this size, so that ordinary commits continue at the limit."""
 NO_OFFSET = -1
 
 PartitionOffsets = dict[int, CommittedOffset]
@@ -76,6 +80,7 @@ class OffsetMetadataManager:
         # Modified only during replay.
         self._offsets_by_group: dict[str, TopicOffsets] = {}
         self._pending_by_producer: dict[int, dict[OffsetKey, CommittedOffset]] = {}
+        self._pending_senders: dict[int, dict[OffsetKey, str]] = {}  # the tenant that holds each pending offset
         self._open_transactions_by_group: dict[str, set[int]] = {}
 
     # -- reading ----------------------------------------------------------------------------------------------------
@@ -155,24 +160,42 @@ class OffsetMetadataManager:
 
     # -- memory estimates --
 
-    def growth_bytes(self, group_id: str, topic: str, partition: int, metadata: str, is_first_of_topic: bool) -> int:
-        """Estimate how much memory a commit adds."""
+    def admit(self, admission: Admission, key: OffsetKey, metadata: str, is_first_of_topic: bool) -> str:
+        """Charge for a commit and return the offset's holder, or raise CoordinatorError."""
+        group_id, topic, partition = key
         partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
+        existing = None if partitions is None else partitions.get(partition)
         size = _offset_bytes(metadata)
-        if partitions is None:
-            return size + TOPIC_BYTES + len(topic) if is_first_of_topic else size
-        existing = partitions.get(partition)
-        return size if existing is None else max(0, size - _offset_bytes(existing.metadata))
+        if existing is None:
+            topic_size = TOPIC_BYTES + len(topic) if partitions is None and is_first_of_topic else 0
+            admission.acquire(admission.limits.offsets, size + topic_size)
+            return admission.tenant
+        holder, previous_size = existing.tenant, _offset_bytes(existing.metadata)
+        if size <= previous_size and holder == admission.tenant:
+            return holder
+        return admission.replace(admission.limits.offsets, size, holder=holder, previous_size=previous_size)
 
-    def measure_committed(self, group_id: str) -> Iterator[int]:
+    def measure_committed(self, limits: ResourceLimits, group_id: str) -> Iterator[Usage]:
         """Yield the estimated memory of a group's offsets, topic by topic."""
         for topic, partitions in list(self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items()):
-            yield TOPIC_BYTES + len(topic) + sum(_offset_bytes(committed.metadata) for committed in partitions.values())
+            sizes: dict[str, int] = {}
+            for committed in partitions.values():
+                size = sizes.get(committed.tenant, 0) if sizes else TOPIC_BYTES + len(topic)
+                sizes[committed.tenant] = size + _offset_bytes(committed.metadata)
+            for tenant, size in sizes.items():
+                yield limits.offsets, size, tenant
 
-    def measure_pending(self) -> Iterator[int]:
-        """Yield the estimated memory of each open transaction's offsets."""
-        for pending in list(self._pending_by_producer.values()):
-            yield sum(pending_offset_bytes(key.group_id, committed.metadata) for key, committed in pending.items())
+    def measure_pending(self, limits: ResourceLimits) -> Iterator[Usage]:
+        """Yield the estimated memory of the pending offsets, and the growth that their commit will cause."""
+        for producer_id, pending in list(self._pending_by_producer.items()):
+            for key, sender in self._pending_senders.get(producer_id, {}).copy().items():
+                committed = pending.get(key)
+                if committed is None:
+                    continue
+                yield limits.open_transactions, pending_offset_bytes(key.group_id, committed.metadata), sender
+                existing = self.get_group_offsets(key.group_id).get(key.topic, {}).get(key.partition)
+                previous_size = 0 if existing is None else _offset_bytes(existing.metadata)
+                yield limits.offsets, max(0, _offset_bytes(committed.metadata) - previous_size), sender
 
     # -- deleting ---------------------------------------------------------------------------------------------------
 
@@ -230,20 +253,25 @@ class OffsetMetadataManager:
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
-    def replay(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
+    def replay(
+        self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int, sender: str = UNKNOWN_TENANT
+    ) -> None:
         """Apply an offset commit record or its tombstone.
 
         Args:
             key: The group and partition.
             committed: The offset, or None for a tombstone, which also removes the key's pending transactional offsets.
             producer_id: The producer whose transaction must commit before the offset takes effect, or -1.
+            sender: The tenant that holds the offset while it is pending.
         """
         if committed is None:
             self._remove(key)
             for open_producer_id in self._open_transactions_by_group.get(key.group_id, ()):
                 self._pending_by_producer[open_producer_id].pop(key, None)
+                self._pending_senders[open_producer_id].pop(key, None)
         elif producer_id >= 0:
             self._pending_by_producer.setdefault(producer_id, {})[key] = committed
+            self._pending_senders.setdefault(producer_id, {})[key] = sender
             self._open_transactions_by_group.setdefault(key.group_id, set()).add(producer_id)
         else:
             group_id, topic, partition = key
@@ -257,6 +285,7 @@ class OffsetMetadataManager:
         pending = self._pending_by_producer.pop(producer_id, None)
         if pending is None:
             return
+        del self._pending_senders[producer_id]
         for group_id in [
             g for g, producer_ids in self._open_transactions_by_group.items() if producer_id in producer_ids
         ]:
@@ -286,12 +315,12 @@ class OffsetMetadataManager:
 
 
 def _offset_bytes(metadata: str) -> int:
-    return OFFSET_BYTES + (getsizeof(metadata) if len(metadata) > SHORT_METADATA_LENGTH else 0)
+    return OFFSET_BYTES + (max(getsizeof(metadata), SHORT_METADATA_BYTES) if metadata else 0)
 
 
 def pending_offset_bytes(group_id: str, metadata: str) -> int:
     """Estimate the memory of an offset in an open transaction, including its key."""
-    return TOPIC_BYTES + len(group_id) + _offset_bytes(metadata)
+    return TOPIC_BYTES + getsizeof(group_id) + _offset_bytes(metadata)
 
 
 def _filter_by_topic_id(committed: CommittedOffset | None, topic_id: bytes) -> CommittedOffset | None:
@@ -345,7 +374,12 @@ def is_offset_expired(
 
 
 def expired_offsets(
-    group: ClassicGroup | ConsumerGroup, offsets: OffsetMetadataManager, *, now_ms: int, retention_ms: int
+    group: ClassicGroup | ConsumerGroup,
+    offsets: OffsetMetadataManager,
+    *,
+    now_ms: int,
+    retention_ms: int,
+    tenant_retention_ms: Mapping[str, int],
 ) -> Iterator[OffsetKey]:
     """Yield a group's expired offsets, excluding subscribed topics and pending transactional commits."""
     if not may_expire_offsets(group):
@@ -354,7 +388,11 @@ def expired_offsets(
         if group.is_subscribed_to(topic) and not group.is_empty:
             continue
         for partition, committed in partitions.items():
-            if is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
+            override_ms = tenant_retention_ms.get(committed.tenant)
+            is_evicted = override_ms is not None and is_offset_expired(
+                group, committed._replace(expire_timestamp_ms=NO_TIMESTAMP), now_ms=now_ms, retention_ms=override_ms
+            )
+            if is_evicted or is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
                 key = OffsetKey(group.group_id, topic, partition)
                 if not offsets.is_pending(key):
                     yield key

@@ -25,6 +25,7 @@ from odradek.protocol.records.view import read_int32, read_int64
 from odradek.protocol.stored.framing import decode_versioned
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.limits import UNKNOWN_TENANT
 
 LEGACY_OFFSET_TYPE: Final = 0
 OFFSET_TYPE: Final = 1
@@ -68,6 +69,7 @@ class CommittedOffset(NamedTuple):
     commit_timestamp_ms: int
     expire_timestamp_ms: int = NO_TIMESTAMP
     topic_id: bytes = ZERO_UUID
+    tenant: str = UNKNOWN_TENANT
     record_offset: int = NO_RECORD_OFFSET
 
 
@@ -78,11 +80,14 @@ class ParsedOffset(NamedTuple):
     committed: CommittedOffset
 
 
-def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorRecord:
-    """Build an offset commit record."""
+def offset_record(key: OffsetKey, committed: CommittedOffset, sender: str = UNKNOWN_TENANT) -> CoordinatorRecord:
+    """Build an offset commit record. Its tenants are the offset's holder and the sender, which holds a pending copy."""
+    tenants = (committed.tenant, sender)
     if committed.expire_timestamp_ms == NO_TIMESTAMP:
         parsed = _new_tuple(ParsedOffset, (key, committed))
-        return _new_tuple(CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed))
+        return _new_tuple(
+            CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed, tenants)
+        )
     value = OffsetCommitValue(
         offset=committed.offset,
         metadata=committed.metadata,
@@ -90,12 +95,14 @@ def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorReco
         expire_timestamp=committed.expire_timestamp_ms,
     )
     version = OFFSET_VALUE_VERSION_WITH_EXPIRY
-    return CoordinatorRecord(_encode_offset_key(key), prefix_version(version, encode_bytes(value, version)))
+    return CoordinatorRecord(
+        _encode_offset_key(key), prefix_version(version, encode_bytes(value, version)), None, tenants
+    )
 
 
 def _encode_offset_value(committed: CommittedOffset) -> bytes:
     """Encode an OffsetCommitValue at OFFSET_VALUE_VERSION, ten times faster than the generic codec."""
-    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _ = committed
+    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _ = committed
     tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
     if not metadata:
         return (
@@ -155,7 +162,7 @@ def _read_string(data: bytes, position: int) -> tuple[str, int]:
     return data[position + 2 : end].decode(), end
 
 
-def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
+def parse_offset_value(value: bytes, *, record_offset: int, tenant: str = UNKNOWN_TENANT) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
     version = parse_type_or_version(value)
     # Nearly all values have the layout of _OFFSET_VALUE_WITHOUT_METADATA, which needs no generic decoding.
@@ -167,7 +174,16 @@ def parse_offset_value(value: bytes, *, record_offset: int) -> CommittedOffset:
         parsed = decode_versioned(OffsetCommitValue, value)[0]
         offset, leader_epoch, timestamp_ms = parsed.offset, parsed.leader_epoch, parsed.commit_timestamp
         metadata, expiry_ms, topic_id = parsed.metadata, parsed.expire_timestamp, parsed.topic_id
-    fields = (offset, leader_epoch, metadata, timestamp_ms, expiry_ms, _intern_topic_id(topic_id), record_offset)
+    fields = (
+        offset,
+        leader_epoch,
+        metadata,
+        timestamp_ms,
+        expiry_ms,
+        _intern_topic_id(topic_id),
+        tenant,
+        record_offset,
+    )
     return _new_tuple(CommittedOffset, fields)
 
 

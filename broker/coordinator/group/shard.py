@@ -12,8 +12,10 @@ Mirrors Kafka's GroupCoordinatorShard.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.coordinator.errors import (
     ApiError,
@@ -22,9 +24,9 @@ from odradek.broker.coordinator.errors import (
     IllegalGeneration,
     NonEmptyGroup,
     StaleMemberEpoch,
-    acquire_or_reject,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
 from odradek.broker.coordinator.group.classic.manager import ClassicGroupManager, Rebalancer
 from odradek.broker.coordinator.group.classic.requests import (
     JoinCallback,
@@ -52,8 +54,7 @@ from odradek.broker.coordinator.group.limits import (
     admit_heartbeat,
     admit_join,
     admit_sync,
-    group_bytes,
-    measure_members,
+    measure_group,
 )
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
 from odradek.broker.coordinator.group.records import (
@@ -74,6 +75,7 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,
@@ -87,6 +89,7 @@ from odradek.broker.runtime.usage import Usage
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
+from odradek.storage.limits import UNKNOWN_TENANT
 
 if TYPE_CHECKING:
     from odradek.broker.coordinator.group.share.group import ShareGroup
@@ -125,6 +128,7 @@ class CommitRequest(NamedTuple):
     entries: Sequence[OffsetCommitEntry]
     supports_member_epochs: bool = True
     """True for OffsetCommit v9 and later, which KIP-848 members must use."""
+    tenant: str = UNKNOWN_TENANT
 
 
 AnyGroup = ClassicGroup | ConsumerGroup
@@ -184,9 +188,17 @@ class GroupCoordinatorShard:
         self._downgraded_group_ids: set[str] = set()  # whose latest replayed record is that of a downgrade
         self.offsets = OffsetMetadataManager()
         self._limits = context.limits
+        self._loaded_topic_bytes: Counter[str] = Counter()  # by tenant; see `_limit_loaded_topics`
         self._stats = context.stats
         self._rebalancer = Rebalancer(
-            self.classic_groups, config, timers, now_ms, submit, self._has_offsets, context.stats.rebalance_log
+            self.classic_groups,
+            config,
+            timers,
+            now_ms,
+            submit,
+            self._has_offsets,
+            context.stats.rebalance_log,
+            context.limits,
         )
         self.classic_manager = ClassicGroupManager(
             groups=self.classic_groups,
@@ -256,15 +268,11 @@ class GroupCoordinatorShard:
         """Yield parts of the estimated memory. The shard may change between two parts."""
         limits = self._limits
         for group in list(self.all_groups()):
-            yield limits.groups, group_bytes(group.group_id)
-            for size in measure_members(group):
-                yield limits.members, size
-            for size in self.offsets.measure_committed(group.group_id):
-                yield limits.offsets, size
+            yield from measure_group(limits, group)
+            yield from self.offsets.measure_committed(limits, group.group_id)
         for share_group in list(self.share_groups.values()):
-            yield limits.offsets, share_group.measure_state()
-        for size in self.offsets.measure_pending():
-            yield limits.open_transactions, size
+            yield from share_group.measure_state(limits.offsets)
+        yield from self.offsets.measure_pending(limits)
 
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat (KIP-848).
@@ -275,8 +283,10 @@ class GroupCoordinatorShard:
         """
         if request.group_id in self._dormant_groups or request.group_id in self.share_groups:
             raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
-        admit_heartbeat(self._limits, self.find_group(request.group_id), request)
-        return self.consumer_manager.membership.heartbeat(request)
+        with Admission(self._limits, request.tenant) as admission:
+            request = admit_heartbeat(admission, self.find_group(request.group_id), request)
+            result = self.consumer_manager.membership.heartbeat(request)
+        return result
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
@@ -285,27 +295,38 @@ class GroupCoordinatorShard:
         parsed = record.parsed
         if parsed is not None:
             if type(parsed) is not ParsedOffset:
-                self._consumer_replayer.apply_parsed(parsed)
+                self._consumer_replayer.apply_parsed(parsed, record.tenants)
                 return
             key, committed = parsed
-            self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)
+            self._replay_offset(
+                key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id, record.tenants[-1]
+            )
             return
         record_type = parse_type_or_version(record.key)
         if record_type in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
             key = parse_offset_key(record.key)
             value = record.value
             self._replay_offset(
-                key, None if value is None else parse_offset_value(value, record_offset=offset), producer_id
+                key,
+                None if value is None else parse_offset_value(value, record_offset=offset, tenant=record.tenants[0]),
+                producer_id,
+                record.tenants[-1],
             )
         elif record_type == GROUP_TYPE:
             group_id = parse_group_key(record.key)
+            if group_id in self.classic_groups:
+                size, tenant = measure_subscribed_topics(self.classic_groups[group_id])
+                if tenant in self._loaded_topic_bytes:
+                    self._loaded_topic_bytes[tenant] -= size
             self._remove_classic_group(group_id)
             self._downgraded_group_ids.discard(group_id)
             if record.value is not None:
                 if self._last_consumer_tombstone == (offset - 1, record.key[VERSION_SIZE:]):
                     self._downgraded_group_ids.add(group_id)
                 self.consumer_groups.pop(group_id, None)
-                self.classic_groups[group_id] = self._restore_classic_group(group_id, parse_group_value(record.value))
+                self.classic_groups[group_id] = self._restore_classic_group(
+                    group_id, parse_group_value(record.value), record.tenants
+                )
         elif record_type in CONSUMER_GROUP_RECORD_TYPES:
             self._consumer_replayer.apply(record_type, record)
             if record.value is None:
@@ -315,11 +336,11 @@ class GroupCoordinatorShard:
         elif record_type in SHARE_GROUP_RECORD_TYPES:
             self.share_manager.replay(record)
 
-    def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
-        self.offsets.replay(key, committed, producer_id)
+    def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int, sender: str) -> None:
+        self.offsets.replay(key, committed, producer_id, sender)
         group_id = key.group_id
         if group_id not in self.classic_groups and group_id not in self.consumer_groups and committed is not None:
-            self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
+            self.classic_groups[group_id] = self._rebalancer.new_group(group_id, committed.tenant)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a transaction's marker."""
@@ -351,10 +372,10 @@ class GroupCoordinatorShard:
         self.share_groups.clear()
         self.offsets = OffsetMetadataManager()
 
-    def _maybe_create_simple_group(self, group_id: str) -> None:
+    def _maybe_create_simple_group(self, group_id: str, tenant: str) -> None:
         """Keep the offsets of a deleted consumer group, if any, in a classic group without members."""
         if self.offsets.has_offsets(group_id):
-            self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
+            self.classic_groups[group_id] = self._rebalancer.new_group(group_id, tenant)
 
     def _remove_classic_group(self, group_id: str) -> None:
         group = self.classic_groups.pop(group_id, None)
@@ -370,8 +391,13 @@ class GroupCoordinatorShard:
         for member_id in list(group.pending_members):
             group.remove_pending_member(member_id)
 
-    def _restore_classic_group(self, group_id: str, value: GroupMetadataValue) -> ClassicGroup:
-        group = self._rebalancer.new_group(group_id)
+    def _restore_classic_group(
+        self, group_id: str, value: GroupMetadataValue, stored_tenants: tuple[str, ...]
+    ) -> ClassicGroup:
+        tenants: Iterator[str] = chain(stored_tenants, repeat(stored_tenants[-1]))  # see `group_metadata_record`
+        group = self._rebalancer.new_group(group_id, next(tenants))
+        group.protocol_tenant = next(tenants)
+        group.assignment_tenant = next(tenants)
         group.generation_id = value.generation
         group.protocol_type = value.protocol_type or None
         group.protocol_name = value.protocol
@@ -382,12 +408,23 @@ class GroupCoordinatorShard:
             request = _to_join_request(group_id, value, stored_member)
             session_timer = self._rebalancer.create_session_timer(group_id, stored_member.member_id)
             member = ClassicGroupMember(stored_member.member_id, request, session_timer)
-            member.assignment = stored_member.assignment
+            member.assignment, member.tenant = stored_member.assignment, next(tenants)
             group.add(member, None)
         if value.members:
             group.state = ClassicGroupState.STABLE
         group.subscribed_topics = group.compute_subscribed_topics()
+        self._limit_loaded_topics(group)
         return group
+
+    def _limit_loaded_topics(self, group: ClassicGroup) -> None:
+        """Like `admit_subscribed_topics`, for a shard whose usage is not counted yet."""
+        size, tenant = measure_subscribed_topics(group)
+        if not size:
+            return
+        if self._loaded_topic_bytes[tenant] + size > self._limits.members.available(tenant):
+            group.subscribed_topics = None
+        else:
+            self._loaded_topic_bytes[tenant] += size
 
     # -- classic protocol requests, for both group types --
 
@@ -397,19 +434,27 @@ class GroupCoordinatorShard:
             respond(JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, ""))
             return CoordinatorResult(None)
         group = self.consumer_groups.get(request.group_id)
-        admit_join(self._limits, self.find_group(request.group_id), request)
-        if group is None:
-            return self.classic_manager.join(request, respond)
-        return self.consumer_manager.classic_member_handler.join(group, request, respond)
+        with Admission(self._limits, request.tenant) as admission:
+            request = admit_join(admission, self.find_group(request.group_id), request)
+            respond = _cancel_on_rejection(admission, respond)
+            if group is None:
+                result = self.classic_manager.join(request, respond)
+            else:
+                result = self.consumer_manager.classic_member_handler.join(group, request, respond)
+        return result
 
     def sync(self, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
         """Dispatch SyncGroup by group type."""
         group = self.consumer_groups.get(request.group_id)
         if group is None:
             classic_group = self.classic_groups.get(request.group_id)
-            if classic_group is not None and classic_group.leader_id == request.member_id:
-                admit_sync(self._limits, classic_group, request)
-            return self.classic_manager.sync(request, respond)
+            with Admission(self._limits, request.tenant) as admission:
+                if classic_group is not None:
+                    request = admit_sync(admission, classic_group, request)
+                result = self.classic_manager.sync(request, respond)
+                if not result.records:
+                    admission.cancel()
+            return result
         return self.consumer_manager.classic_member_handler.sync(group, request, respond)
 
     def heartbeat(
@@ -503,27 +548,29 @@ class GroupCoordinatorShard:
         records: list[CoordinatorRecord] = []
         if len(group_id) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
             raise ApiError(ErrorCode.INVALID_COMMIT_OFFSET_SIZE, "the group id is too long for this many offsets")
-        growth_bytes, previous_topic = 0, ""
-        for entry in request.entries:
-            topic, topic_id, partition, offset, leader_epoch, metadata = entry
-            if metadata and java_string_length(metadata) > max_metadata_bytes:
-                codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
-                continue
-            codes.append(ErrorCode.NONE)
-            growth_bytes += self.offsets.growth_bytes(group_id, topic, partition, metadata, topic != previous_topic)
-            previous_topic = topic
-            committed = _new_tuple(
-                CommittedOffset,
-                (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, NO_RECORD_OFFSET),
-            )
-            records.append(offset_record(_new_tuple(OffsetKey, (group_id, topic, partition)), committed))
-        if growth_bytes:
-            if self.find_group(group_id) is None:
-                admit_group(self._limits, group_id)
-            acquire_or_reject(self._limits.offsets, growth_bytes, ErrorCode.POLICY_VIOLATION)
-        if is_transactional:
-            size = sum(pending_offset_bytes(group_id, entry.metadata[:max_metadata_bytes]) for entry in request.entries)
-            acquire_or_reject(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+        previous_topic, sender = "", request.tenant
+        with Admission(self._limits, sender) as admission:
+            for entry in request.entries:
+                topic, topic_id, partition, offset, leader_epoch, metadata = entry
+                if metadata and java_string_length(metadata) > max_metadata_bytes:
+                    codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
+                    continue
+                codes.append(ErrorCode.NONE)
+                key = _new_tuple(OffsetKey, (group_id, topic, partition))
+                holder = self.offsets.admit(admission, key, metadata, topic != previous_topic)
+                previous_topic = topic
+                committed = _new_tuple(
+                    CommittedOffset,
+                    (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, holder, NO_RECORD_OFFSET),
+                )
+                records.append(offset_record(key, committed, sender))
+            if records and self.find_group(group_id) is None:
+                admit_group(admission, group_id)
+            if is_transactional and records:
+                size = sum(
+                    pending_offset_bytes(group_id, each.metadata[:max_metadata_bytes]) for each in request.entries
+                )
+                admission.acquire(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         self._stats.offset_commits += len(records)
         return CoordinatorResult(codes, records)
 
@@ -567,11 +614,11 @@ class GroupCoordinatorShard:
             self._stats.offset_deletions += 1
             yield tombstone
 
-    def expire_offsets(self) -> CoordinatorResult[None]:
+    def expire_offsets(self, tenant_retention_ms: Mapping[str, int]) -> CoordinatorResult[None]:
         """Delete expired offsets, and empty groups that have no offsets left."""
-        return bulk_result(None, self._expired_tombstones())
+        return bulk_result(None, self._expired_tombstones(tenant_retention_ms))
 
-    def _expired_tombstones(self) -> Iterator[CoordinatorRecord]:
+    def _expired_tombstones(self, tenant_retention_ms: Mapping[str, int]) -> Iterator[CoordinatorRecord]:
         now_ms = self._now_ms()
         retention_ms = self._config.offsets_retention_minutes * 60_000
         offset_count = group_count = 0
@@ -581,7 +628,15 @@ class GroupCoordinatorShard:
                 continue  # as in Kafka, share groups never expire
             if group_id in self._dormant_groups:
                 continue  # its members cannot commit until Kafka serves the group again
-            expired = list(expired_offsets(group, self.offsets, now_ms=now_ms, retention_ms=retention_ms))
+            expired = list(
+                expired_offsets(
+                    group,
+                    self.offsets,
+                    now_ms=now_ms,
+                    retention_ms=retention_ms,
+                    tenant_retention_ms=tenant_retention_ms,
+                )
+            )
             remaining_count = sum(map(len, self.offsets.get_group_offsets(group_id).values())) - len(expired)
             yield from map(offset_tombstone, expired)
             offset_count += len(expired)
@@ -626,6 +681,13 @@ class GroupCoordinatorShard:
             if group is not None:
                 yield from list(_group_metadata_tombstones(group))
 
+    def evict_member(self, group_id: str, member_id: str) -> CoordinatorResult[Any]:
+        """Remove a member of a group of any type, if it still exists."""
+        reason = "evicted by the retention of its tenant"
+        if group_id in self.share_groups:
+            return self.share_manager.fence_expired_member(group_id, member_id, reason, None)
+        return self.leave(group_id, [LeavingMember(member_id, None, reason)])
+
     def has_replaceable_group(self, group_id: str) -> bool:
         """Return whether the id belongs to a streams group or an empty consumer group."""
         group = self.consumer_groups.get(group_id)
@@ -637,6 +699,15 @@ class GroupCoordinatorShard:
         if group is None or not group.is_empty:
             return bulk_result(None, iter(self._dormant_groups.streams_tombstones(group_id)))
         return CoordinatorResult(None, list(consumer_group_tombstones(group)))
+
+
+def _cancel_on_rejection(admission: Admission, respond: JoinCallback) -> JoinCallback:
+    def cancel_and_respond(result: JoinResult) -> None:
+        if result.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
+            admission.cancel()
+        respond(result)
+
+    return cancel_and_respond
 
 
 def _group_metadata_tombstones(group: AnyGroup) -> Iterator[CoordinatorRecord]:

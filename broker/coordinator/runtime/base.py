@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import ClassVar, Generic, TypeVar
 
@@ -21,6 +21,8 @@ from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.usage import Usage
 
 S = TypeVar("S", bound=CoordinatorShard)
 
@@ -36,6 +38,7 @@ class Coordinator(ABC, Generic[S]):
         internal_topics: Creates the internal topic on first use.
         now_ms: Returns epoch milliseconds, for record timestamps.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
+        limits: The broker's limits.
     """
 
     NAME: ClassVar[str]
@@ -51,7 +54,9 @@ class Coordinator(ABC, Generic[S]):
         *,
         now_ms: Callable[[], int],
         max_batch_bytes: int,
+        limits: ResourceLimits,
     ) -> None:
+        self._limits = limits
         self._node_id = node_id
         self._log = log
         self._tasks = tasks
@@ -67,6 +72,7 @@ class Coordinator(ABC, Generic[S]):
             shard_factory=self._new_shard,
             on_loaded=self._on_shard_loaded,
             max_batch_bytes=max_batch_bytes,
+            limits=limits,
         )
         self.stats = self._runtime.stats
         # Partition count of the internal topic, or 0 if it does not exist. Set by update_leadership.
@@ -158,6 +164,10 @@ class Coordinator(ABC, Generic[S]):
     def shards(self) -> list[S]:
         """Return the shards that have been loaded."""
         return self._runtime.active_shards()
+
+    def measure_usage(self) -> Iterator[Usage]:
+        """Return the parts of the usage of the shards that are loaded now, for `UsageMeter`."""
+        return self._runtime.measure_usage()
 
     def _ensure_all_loaded(self) -> None:
         """Raise a retriable error unless a listing of all shards would be complete and current."""

@@ -11,6 +11,9 @@ from typing import Any
 from odradek.broker.coordinator.errors import InvalidRegularExpression
 from odradek.config import regex
 
+MAX_NAMED_GROUPS = 32
+"""RE2 always captures these, and its memory limit does not cover that."""
+
 
 def compile_regex(expression: str, field_name: str) -> Any:
     """Compile a client-supplied regular expression.
@@ -26,8 +29,11 @@ def compile_regex(expression: str, field_name: str) -> Any:
         InvalidRegularExpression: The pattern does not compile.
     """
     try:
-        return regex.compile_pattern(expression)
+        pattern = regex.compile_pattern(expression, captures=False)
+        if pattern.groups > MAX_NAMED_GROUPS:
+            raise regex.InvalidRegularExpression(f"more than {MAX_NAMED_GROUPS} named groups")
     except regex.InvalidRegularExpression as error:
         raise InvalidRegularExpression(
             f"{field_name} `{expression}` is not a valid regular expression: {error}."
         ) from None
+    return pattern

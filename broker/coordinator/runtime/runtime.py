@@ -6,6 +6,7 @@ entry in a shard's queue: either a command to run or a transaction marker to wri
 
 If the shard is idle, a command runs and its records are appended synchronously. If the append has to wait for disk I/O,
 other operations are queued until the write completes, so a command never sees the partial effects of another.
+The queue serves tenants in turn.
 
 Batchable commands, such as offset commits, share a record batch when they are queued together. The first batchable
 write in an event loop iteration is appended immediately. Later ones "linger": they stay in the queue until the
@@ -25,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Hashable, Iterator, Sequence
 from enum import Enum
 from functools import partial
 from itertools import islice
@@ -39,6 +40,7 @@ from odradek.broker.coordinator.errors import (
     WriteFailed,
     map_append_error,
 )
+from odradek.broker.coordinator.runtime.fair_queue import FairQueue
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorLog,
     CoordinatorRecord,
@@ -47,12 +49,16 @@ from odradek.broker.coordinator.runtime.interfaces import (
 )
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.coordinator.runtime.replay import ShardReplayer
+from odradek.broker.coordinator.runtime.tenant_headers import encode_tenants
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.errors import exc_info_if_unexpected
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import NO_PRODUCER_ID
 from odradek.protocol.records.builder import build_key_value_batch
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.producers.verification import VerificationGuard
 
 S = TypeVar("S", bound=CoordinatorShard)
@@ -62,7 +68,7 @@ logger = logging.getLogger(__name__)
 LOAD_RECORDS_PER_YIELD = 1_000
 """Records to replay before yielding to the event loop during a load (about 2 ms for offset commits)."""
 
-RECORD_OVERHEAD_BYTES = 32
+RECORD_OVERHEAD_BYTES = 31
 """Upper bound on per-record overhead: varints, attributes and timestamp delta."""
 
 MAX_SHARED_BATCH_BYTES = 256 * 1024
@@ -72,8 +78,8 @@ BULK_STEP_RECORDS = 500
 MAX_CHUNK_RECORDS = 2_000
 """Writes that need not be atomic are split into chunks of this size, between which the event loop runs."""
 
-MAX_QUEUED_OPERATIONS = 50_000
-"""Requests are rejected beyond this many per shard. Clients that time out and reconnect leave theirs in the queue."""
+OPERATION_BYTES = 1_000
+"""The memory of a queued operation without its request. Clients that disconnect leave theirs in the queue."""
 
 LINGER_BACKOFF_WRITES = 32
 """Number of batchable writes that skip lingering after a write lingered without another one joining it.
@@ -113,6 +119,7 @@ class CoordinatorOperation(Generic[S]):
 
     __slots__ = (
         "_future",
+        "charged_limit",
         "command",
         "enqueued_at_ms",
         "error",
@@ -121,6 +128,8 @@ class CoordinatorOperation(Generic[S]):
         "is_done",
         "marker",
         "result",
+        "size_bytes",
+        "tenant",
         "transaction",
     )
 
@@ -131,7 +140,12 @@ class CoordinatorOperation(Generic[S]):
         is_batchable: bool = False,
         transaction: TransactionalWrite | None = None,
         marker: TransactionMarker | None = None,
+        tenant: str = UNKNOWN_TENANT,
+        size_bytes: int = 0,
     ) -> None:
+        self.tenant = tenant
+        self.size_bytes = OPERATION_BYTES + size_bytes
+        self.charged_limit: ResourceLimit | None = None  # set while an operation that had to wait is not done
         self.command = command
         self.is_awaited = True  # False if no caller would retry it
         self.is_batchable = is_batchable
@@ -144,6 +158,20 @@ class CoordinatorOperation(Generic[S]):
         self._future: asyncio.Future[Any] | None = None
         # Monotonic enqueue time, or None if the operation ran immediately.
         self.enqueued_at_ms: float | None = None
+
+    def list_senders(self) -> tuple[Hashable, ...]:
+        """Return the tenant and producer whose earlier operations this one must follow. See `FairQueue.append`."""
+        if self.marker is not None:
+            return (UNKNOWN_TENANT, self.marker.producer_id)
+        if self.transaction is not None:
+            return (self.tenant, self.transaction.producer_id)
+        return (self.tenant,) if self.is_awaited else ()
+
+    def _mark_done(self) -> None:
+        self.is_done = True
+        if self.charged_limit is not None:
+            self.charged_limit.add(-self.size_bytes, self.tenant)
+            self.charged_limit = None
 
     def run(self, shard: S) -> bool:
         """Run the command. If it raises, fail the operation and return False."""
@@ -162,14 +190,14 @@ class CoordinatorOperation(Generic[S]):
         if code is not ErrorCode.NONE:
             self.fail(WriteFailed(code))
             return
-        self.is_done = True
+        self._mark_done()
         future = self._future
         if future is not None and not future.done():
             future.set_result(None if result is None else result.response)
 
     def fail(self, error: Exception) -> None:
         """Complete the operation with an exception."""
-        self.is_done = True
+        self._mark_done()
         self.error = error
         future = self._future
         if future is not None and not future.done():
@@ -211,7 +239,7 @@ class CoordinatorContext(Generic[S]):
         self.shard = shard
         self.state = CoordinatorState.LOADING
         self.on_loaded_callbacks: deque[Callable[[], None]] = deque()
-        self.queue: deque[CoordinatorOperation[S]] = deque()
+        self.queue: FairQueue[CoordinatorOperation[S]] = FairQueue()
         self.in_flight: list[CoordinatorOperation[S]] = []  # the operations that are being written
         # True while operations are queued or being written. New operations are then added to the queue.
         self.is_busy = False
@@ -252,7 +280,10 @@ class CoordinatorLoader(Generic[S]):
         monotonic_ms: Callable[[], float],
         stats: CoordinatorRuntimeMetrics,
         reload: Callable[[int], None],
+        limits: ResourceLimits,
     ) -> None:
+        self._limits = limits
+        self.counted_partitions: set[int] = set()  # whose state is part of the limits' usage, even if now unloaded
         self._name = name
         self._log = log
         self._monotonic_ms = monotonic_ms
@@ -268,7 +299,11 @@ class CoordinatorLoader(Generic[S]):
             is_opened = True
             async with self._replay_lock:
                 if context.state is CoordinatorState.LOADING:
-                    await self._replay(context)
+                    self._limits.replay_count += 1
+                    try:
+                        await self._replay(context)
+                    finally:
+                        self._limits.replay_count -= 1
         except Exception as error:  # Only this partition fails.
             if context.state is CoordinatorState.CLOSED:
                 return
@@ -294,8 +329,17 @@ class CoordinatorLoader(Generic[S]):
                 await asyncio.sleep(0)
                 if context.state is not CoordinatorState.LOADING:
                     return
+        usage: Counter[tuple[ResourceLimit, str]] = Counter()
+        for index, (limit, amount, tenant) in enumerate(context.shard.measure_usage(), start=1):
+            usage[limit, tenant] += amount
+            if index % LOAD_RECORDS_PER_YIELD == 0 or amount > MAX_SHARED_BATCH_BYTES:
+                await asyncio.sleep(0)
         if context.state is not CoordinatorState.LOADING or not self._log.is_current(context.partition):
             return
+        if context.partition not in self.counted_partitions:
+            self.counted_partitions.add(context.partition)
+            for (limit, tenant), amount in usage.items():
+                limit.add(amount, tenant)
         context.state = CoordinatorState.ACTIVE
         context.shard.on_loaded()
         while context.on_loaded_callbacks:
@@ -348,7 +392,7 @@ class CoordinatorAppender(Generic[S]):
         context.is_writing = True
         try:
             while self._check_active(context) and context.queue:
-                if context.queue[0].marker is not None:
+                if context.queue.peek().marker is not None:
                     context.in_flight = [context.queue.popleft()]
                     await self._write_marker(context, context.in_flight[0])
                 elif operations := self._collect_batch(context):
@@ -381,7 +425,7 @@ class CoordinatorAppender(Generic[S]):
         size_bytes = 0
         queue = context.queue
         while queue:
-            operation = queue[0]
+            operation = queue.peek()
             if operation.marker is not None or (
                 operations and not (operation.is_batchable and operations[0].is_batchable)
             ):
@@ -498,10 +542,11 @@ class CoordinatorAppender(Generic[S]):
         self, records: Sequence[CoordinatorRecord], partition: int, transaction: TransactionalWrite | None
     ) -> bytearray:
         timestamp, leader_epoch = self._wall_clock_ms(), self._log.leader_epoch(partition)
+        encoded = [(key, value, encode_tenants(tenants)) for key, value, _, tenants in records]
         if transaction is None:
-            return build_key_value_batch(records, timestamp=timestamp, leader_epoch=leader_epoch)
+            return build_key_value_batch(encoded, timestamp=timestamp, leader_epoch=leader_epoch)
         return build_key_value_batch(
-            records,
+            encoded,
             timestamp=timestamp,
             leader_epoch=leader_epoch,
             producer_id=transaction.producer_id,
@@ -513,7 +558,12 @@ class CoordinatorAppender(Generic[S]):
 
 def estimate_size(records: Sequence[CoordinatorRecord]) -> int:
     """Return an upper bound on the encoded size of the records, in bytes."""
-    return sum([len(record[0]) + len(record[1] or b"") + RECORD_OVERHEAD_BYTES for record in records])
+    return sum(
+        [
+            len(key) + len(value or b"") + len(encode_tenants(tenants)) + RECORD_OVERHEAD_BYTES
+            for key, value, _, tenants in records
+        ]
+    )
 
 
 class TaskSpawner(Protocol):
@@ -535,6 +585,7 @@ class CoordinatorRuntime(Generic[S]):
         shard_factory: Creates the empty shard for a partition.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
         on_loaded: Called with the partition and the shard when it has become active.
+        limits: The broker's limits. None creates private ones.
     """
 
     def __init__(
@@ -548,7 +599,9 @@ class CoordinatorRuntime(Generic[S]):
         shard_factory: Callable[[int], S],
         max_batch_bytes: int,
         on_loaded: Callable[[int, S], None] = lambda partition, shard: None,
+        limits: ResourceLimits | None = None,
     ) -> None:
+        self._limits = limits or ResourceLimits()
         self._name = name
         self._on_loaded = on_loaded
         self._log = log
@@ -565,7 +618,9 @@ class CoordinatorRuntime(Generic[S]):
             stats=self.stats,
             check_active=self._check_active,
         )
-        self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats, self._reload)
+        self._loader: CoordinatorLoader[S] = CoordinatorLoader(
+            name, log, monotonic_ms, self.stats, self._reload, self._limits
+        )
         # Updated by load and unload.
         self._contexts: dict[int, CoordinatorContext[S]] = {}
         # Shards whose `is_lingering` is True. `_flush_lingering` writes their queued operations.
@@ -643,12 +698,15 @@ class CoordinatorRuntime(Generic[S]):
         """Fail the requests that are queued behind a write to a blocked partition, as if their own write had failed."""
         for context in self._contexts.values():
             if context.queue and context.is_writing and is_blocked(context.partition):
-                for _ in range(len(context.queue)):
-                    operation = context.queue.popleft()
-                    if operation.is_awaited and operation.result is None and operation.marker is None:
-                        operation.fail(WriteFailed(ErrorCode.COORDINATOR_NOT_AVAILABLE))
-                    else:
-                        context.queue.append(operation)
+                for operation in context.queue.remove_where(
+                    lambda queued: queued.is_awaited and queued.result is None and queued.marker is None
+                ):
+                    operation.fail(WriteFailed(ErrorCode.COORDINATOR_NOT_AVAILABLE))
+
+    def measure_usage(self) -> Iterator[Usage]:
+        """Return the usage of the shards that are active now. Shards that are loaded later add their own."""
+        self._loader.counted_partitions = set(self.active_partitions())
+        return (usage for shard in self.active_shards() for usage in shard.measure_usage())
 
     def count_by_state(self) -> Counter[str]:
         """Count the partitions in each state, for metrics."""
@@ -689,7 +747,13 @@ class CoordinatorRuntime(Generic[S]):
     # -- commands ---------------------------------------------------------------------------------------------------
 
     def schedule(
-        self, partition: int, command: Callable[[S], CoordinatorResult[R]], *, is_batchable: bool = False
+        self,
+        partition: int,
+        command: Callable[[S], CoordinatorResult[R]],
+        *,
+        is_batchable: bool = False,
+        tenant: str = UNKNOWN_TENANT,
+        size_bytes: int = 0,
     ) -> R | asyncio.Future[R]:
         """Run a command immediately if the shard is idle, otherwise queue it.
 
@@ -698,6 +762,8 @@ class CoordinatorRuntime(Generic[S]):
             command: Computes records and a response from the shard. Its exceptions reach the caller.
             is_batchable: Whether the command may share a batch with adjacent commands. Such commands must not depend on
                 each other's records.
+            tenant: Determines the command's turn, and is charged while it is queued.
+            size_bytes: The memory of the request that the command refers to.
 
         Returns:
             The response, or a future of it if the command is queued or its write is in progress.
@@ -707,41 +773,45 @@ class CoordinatorRuntime(Generic[S]):
             NotCoordinator: The partition has no active shard.
             WriteFailed: The records could not be appended.
         """
-        return self._schedule(self._get_active_context(partition), command, is_batchable=is_batchable, is_awaited=True)
+        operation = CoordinatorOperation(command, is_batchable=is_batchable, tenant=tenant, size_bytes=size_bytes)
+        return self._schedule(self._get_active_context(partition), operation)  # type: ignore[no-any-return]
 
-    def _schedule(
-        self,
-        context: CoordinatorContext[S],
-        command: Callable[[S], CoordinatorResult[R]],
-        *,
-        is_batchable: bool,
-        is_awaited: bool,
-    ) -> R | asyncio.Future[R]:
-        operation: CoordinatorOperation[S] = CoordinatorOperation(command, is_batchable=is_batchable)
-        operation.is_awaited = is_awaited
-        if not context.is_busy and not (is_batchable and context.is_lingering):
-            result = command(context.shard)
+    def _schedule(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> Any:
+        if not context.is_busy and not (operation.is_batchable and context.is_lingering):
+            result = operation.command(context.shard)
             if not result.records:
                 if result.on_written is not None:
                     result.on_written(ErrorCode.NONE)
                 return result.response
             operation.result = result
-        return self._write_or_enqueue(context, operation)  # type: ignore[no-any-return]
+        return self._write_or_enqueue(context, operation)
 
     async def execute(
-        self, partition: int, command: Callable[[S], CoordinatorResult[R]], *, is_batchable: bool = False
+        self,
+        partition: int,
+        command: Callable[[S], CoordinatorResult[R]],
+        *,
+        is_batchable: bool = False,
+        tenant: str = UNKNOWN_TENANT,
+        size_bytes: int = 0,
     ) -> R:
         """Run a command and return its response once its records are committed.
 
         Waits only if the command is queued or needs disk I/O. See `schedule` for arguments and exceptions.
         """
-        result = self.schedule(partition, command, is_batchable=is_batchable)
+        result = self.schedule(partition, command, is_batchable=is_batchable, tenant=tenant, size_bytes=size_bytes)
         if isinstance(result, asyncio.Future):
             return await result
         return result
 
     async def execute_in_transaction(
-        self, partition: int, command: Callable[[S], CoordinatorResult[R]], transaction: TransactionalWrite
+        self,
+        partition: int,
+        command: Callable[[S], CoordinatorResult[R]],
+        transaction: TransactionalWrite,
+        *,
+        tenant: str = UNKNOWN_TENANT,
+        size_bytes: int = 0,
     ) -> R:
         """Run a command like `execute`, writing its records in a producer's transaction.
 
@@ -749,6 +819,8 @@ class CoordinatorRuntime(Generic[S]):
             partition: Partition of the internal topic.
             command: Computes records and a response from the shard. Its exceptions reach the caller.
             transaction: The producer id, epoch and verification guard for the batch.
+            tenant: See `schedule`.
+            size_bytes: See `schedule`.
 
         Returns:
             The command's response, once its records are below the high watermark. The transaction is still open.
@@ -759,7 +831,8 @@ class CoordinatorRuntime(Generic[S]):
             WriteFailed: The records could not be appended.
         """
         result = self._write_or_enqueue(
-            self._get_active_context(partition), CoordinatorOperation(command, transaction=transaction)
+            self._get_active_context(partition),
+            CoordinatorOperation(command, transaction=transaction, tenant=tenant, size_bytes=size_bytes),
         )
         return await result if isinstance(result, asyncio.Future) else result  # type: ignore[no-any-return]
 
@@ -768,7 +841,7 @@ class CoordinatorRuntime(Generic[S]):
 
         Args:
             partition: Partition of the internal topic.
-            marker: The commit or abort marker. It is written after the operations that are already queued.
+            marker: The commit or abort marker. It is written after the producer's queued operations.
 
         Raises:
             CoordinatorLoadInProgress: The shard is still loading.
@@ -790,8 +863,10 @@ class CoordinatorRuntime(Generic[S]):
         context = self._contexts.get(partition)
         if context is None or not self._check_active(context):
             return
+        operation = CoordinatorOperation(command)
+        operation.is_awaited = False
         try:
-            result = self._schedule(context, command, is_batchable=False, is_awaited=False)
+            result = self._schedule(context, operation)
         except CoordinatorError as error:
             self._log_command_failure(error)
             return
@@ -821,9 +896,12 @@ class CoordinatorRuntime(Generic[S]):
 
     def _write_or_enqueue(self, context: CoordinatorContext[S], operation: CoordinatorOperation[S]) -> Any:
         """Write or queue an operation. Return its response if it completed, otherwise a future."""
-        if len(context.queue) >= MAX_QUEUED_OPERATIONS and operation.is_awaited:
-            raise CoordinatorNotAvailable
-        context.queue.append(operation)
+        if context.is_writing and operation.is_awaited:
+            limit = self._limits.coordinator_queues
+            if not limit.try_acquire(operation.size_bytes, operation.tenant):
+                raise CoordinatorNotAvailable(limit.describe_hit(operation.tenant))
+            operation.charged_limit = limit
+        context.queue.append(operation, operation.list_senders())
         if context.is_busy:
             operation.enqueued_at_ms = self._monotonic_ms()
             return operation.future()

@@ -18,16 +18,16 @@ from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCrea
 from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.share.persister import ShareStateError
-from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import BATCH_BYTES, UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import SHARE_GROUP_STATE
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         internal_topics: Creates `__share_group_state` on first use.
         now_ms: Returns epoch milliseconds.
         image: Returns the current metadata image.
-        limit: The memory limit that the state counts towards.
+        limits: The broker's limits.
         find_partition: Returns a hosted partition whose log may have lost consumed records in a power failure. Returns
             None for any other partition.
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
@@ -81,7 +81,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         internal_topics: InternalTopicCreator,
         now_ms: Callable[[], int],
         image: Callable[[], MetadataImage],
-        limit: ResourceLimit,
+        limits: ResourceLimits,
         find_partition: Callable[[tuple[str, int]], Partition | None],
         shards_move: bool,
     ) -> None:
@@ -93,11 +93,11 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
             internal_topics,
             now_ms=now_ms,
             max_batch_bytes=MAX_BATCH_BYTES,
+            limits=limits,
         )
         self._config = config
         self._shards_move = shards_move
         self._image = image
-        self._limit = limit
         self._find_partition = find_partition
         self._pruning: set[int] = set()
         self._snapshot_timer = self._timers.create_timer(self._snapshot_cold_partitions)
@@ -131,7 +131,11 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                 if index:
                     await asyncio.sleep(0)
                 state: ShareState = await self._runtime.execute(
-                    partition, methodcaller(OPERATIONS[api_key], key, part), is_batchable=is_write
+                    partition,
+                    methodcaller(OPERATIONS[api_key], key, part),
+                    is_batchable=is_write,
+                    tenant=request.tenant or shard.find_holder(key),
+                    size_bytes=BATCH_BYTES * len(part.batches),
                 )
             if needs_flush:
                 await self._log.flush(partition)
@@ -172,7 +176,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         from odradek.broker.coordinator.share.shard import ShareCoordinatorShard
 
         return ShareCoordinatorShard(
-            partition_exists=self.partition_exists, find_log=self._find_log, now_ms=self._now_ms, limit=self._limit
+            partition_exists=self.partition_exists, find_log=self._find_log, now_ms=self._now_ms, limits=self._limits
         )
 
     def _on_shard_loaded(self, partition: int, shard: ShareCoordinatorShard) -> None:

@@ -19,9 +19,12 @@ from dataclasses import dataclass
 from sys import getsizeof
 from typing import Any, NamedTuple
 
+from odradek.broker.coordinator.errors import ApiError
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, bulk_result
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import (
+    BATCH_BYTES,
     UNINITIALIZED,
     SharePartitionKey,
     ShareState,
@@ -29,11 +32,12 @@ from odradek.broker.coordinator.share.state import (
     combine_batches,
     split_update,
 )
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored import share_state as stored
 from odradek.protocol.stored.framing import UnknownRecord, decode_key, decode_versioned, encode_key, encode_versioned
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 
 logger = logging.getLogger(__name__)
@@ -42,8 +46,10 @@ MAX_STATE_BATCHES = 50_000
 """Per share-partition, so that its snapshot fits in a record batch."""
 MAX_UNCHECKED_BATCHES = 1_000
 """A share-partition can have this many batches even at the memory limit, so that consumers make progress."""
+MIN_UNCHECKED_BATCHES = 4
+MAX_EXCESS_BYTES = 16 * 1024 * 1024
+"""If a tenant exceeds its share by this much, only MIN_UNCHECKED_BATCHES are unchecked."""
 ENTRY_BYTES = 700
-BATCH_BYTES = 150
 
 _KNOWN_EPOCH_ZERO = -1
 """Leader epoch 0 in a snapshot, because Kafka stores 0 after an initialization in any epoch. It reads -1 as none."""
@@ -82,6 +88,7 @@ class _Entry:
     is_epoch_known: bool = False
     min_leader_epoch: int = UNINITIALIZED
     min_start_offset: int = UNINITIALIZED
+    tenant: str = UNKNOWN_TENANT
 
 
 class ShareCoordinatorShard:
@@ -94,7 +101,7 @@ class ShareCoordinatorShard:
         partition_exists: Returns whether a share-partition's topic partition exists.
         find_log: Returns the log of a share-partition, or None if it is offline or cannot lose committed records.
         now_ms: Returns epoch milliseconds.
-        limit: The memory limit that the state counts towards.
+        limits: The broker's limits. The state counts towards that of the offsets.
 
     Attributes:
         end_offset: The offset after the last replayed record.
@@ -107,12 +114,13 @@ class ShareCoordinatorShard:
         partition_exists: Callable[[SharePartitionKey], bool],
         find_log: Callable[[SharePartitionKey], PartitionLog | None],
         now_ms: Callable[[], int],
-        limit: ResourceLimit,
+        limits: ResourceLimits,
     ) -> None:
         self._find_log = find_log
         self._partition_exists = partition_exists
         self._now_ms = now_ms
-        self._limit = limit
+        self._limits = limits
+        self._limit = limits.offsets
         self._entries: dict[SharePartitionKey, _Entry] = {}
         self.end_offset = 0
         self.pruned_offset = 0
@@ -128,12 +136,17 @@ class ShareCoordinatorShard:
         if entry is not None:
             _check_epoch(request.state_epoch, entry.state.state_epoch, ErrorCode.FENCED_STATE_EPOCH)
         self._check_partition(key)
-        if entry is None:
-            self._acquire(ENTRY_BYTES + 2 * getsizeof(key.group_id))
+        size, holder = _entry_bytes(key), request.tenant if entry is None else entry.tenant
+        try:
+            with Admission(self._limits, request.tenant or holder) as admission:
+                holder = admission.replace(self._limit, size, holder=holder, previous_size=0 if entry is None else size)
+        except ApiError as error:
+            raise ShareStateError(error.error_code, str(error)) from None
         count = UNINITIALIZED if request.start_offset == UNINITIALIZED else 0
         log = self._find_log(key)
         state = ShareState(request.state_epoch, 0 if log is None else log.latest_epoch, request.start_offset, count)
-        return CoordinatorResult(_EMPTY, [self._snapshot_record(key, state, is_epoch_known=log is not None)])
+        record = self._snapshot_record(key, state, is_epoch_known=log is not None)
+        return CoordinatorResult(_EMPTY, [record._replace(tenants=(holder,))])
 
     def read(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Return the state, after storing the request's leader epoch if it is new."""
@@ -155,9 +168,9 @@ class ShareCoordinatorShard:
         self._check_partition(key)
         # A retried write can arrive late. Its start offset would bring back records whose batches have been dropped.
         start_offset = max(entry.min_start_offset, state.start_offset, request.start_offset)
-        if len(batches) + len(state.batches) > MAX_UNCHECKED_BATCHES:
+        if len(batches) + len(state.batches) > self._get_unchecked_count(entry.tenant):
             batches = combine_batches((), batches, start_offset)
-            self._admit_batches(state, batches, start_offset)
+            self._admit_batches(state, batches, start_offset, entry.tenant)
         entry.min_start_offset = start_offset
         update = ShareState(0, state.leader_epoch, start_offset, request.delivery_complete_count, batches)
         return CoordinatorResult(_EMPTY, [_update_record(key, entry, update)])
@@ -187,17 +200,27 @@ class ShareCoordinatorShard:
         if not self._partition_exists(key):
             raise ShareStateError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
-    def _admit_batches(self, state: ShareState, batches: Sequence[StateBatch], start_offset: int) -> None:
+    def _get_unchecked_count(self, tenant: str) -> int:
+        return MIN_UNCHECKED_BATCHES if self._limit.available(tenant) < -MAX_EXCESS_BYTES else MAX_UNCHECKED_BATCHES
+
+    def _admit_batches(self, state: ShareState, batches: Sequence[StateBatch], start_offset: int, tenant: str) -> None:
         stored_count = len(state.batches)
-        if stored_count + 2 * len(batches) > MAX_STATE_BATCHES or self._limit.is_half_used:
+        if (
+            stored_count + 2 * len(batches) > MAX_STATE_BATCHES
+            or self._limit.available(tenant) < self._limit.maximum // 2
+        ):
             count = len(combine_batches(state.batches, batches, start_offset))
             if len(batches) > MAX_STATE_BATCHES or count > max(stored_count, MAX_STATE_BATCHES):
                 raise ShareStateError(ErrorCode.INVALID_REQUEST, f"More than {MAX_STATE_BATCHES} state batches.")
-            self._acquire((count - max(stored_count, MAX_UNCHECKED_BATCHES)) * BATCH_BYTES)
+            growth = count - max(stored_count, self._get_unchecked_count(tenant))
+            if growth > 0 and growth * BATCH_BYTES > self._limit.available(tenant):
+                self._limit.record_hit(tenant)
+                raise ShareStateError(ErrorCode.POLICY_VIOLATION, self._limit.describe_hit(tenant))
 
-    def _acquire(self, size_bytes: int) -> None:
-        if not self._limit.try_acquire(size_bytes):
-            raise ShareStateError(ErrorCode.POLICY_VIOLATION, f"The broker has reached its limit {self._limit}.")
+    def find_holder(self, key: SharePartitionKey) -> str:
+        """Return the tenant that has initialized a share-partition."""
+        entry = self._entries.get(key)
+        return UNKNOWN_TENANT if entry is None else entry.tenant
 
     # -- maintenance ------------------------------------------------------------------------------------------------
 
@@ -276,7 +299,7 @@ class ShareCoordinatorShard:
     def measure_usage(self) -> Iterator[Usage]:
         """Yield parts of the estimated memory. The shard may change between two parts."""
         for key, entry in list(self._entries.items()):
-            yield self._limit, ENTRY_BYTES + 2 * getsizeof(key.group_id) + BATCH_BYTES * len(entry.state.batches)
+            yield self._limit, _entry_bytes(key) + BATCH_BYTES * len(entry.state.batches), entry.tenant
 
     def _snapshot_record(
         self,
@@ -301,7 +324,10 @@ class ShareCoordinatorShard:
             state_batches=_to_stored(state.batches),
         )
         return CoordinatorRecord(
-            _encode_key(stored.ShareSnapshotKey, key), encode_versioned(value, 0), _Change(key, state, value)
+            _encode_key(stored.ShareSnapshotKey, key),
+            encode_versioned(value, 0),
+            _Change(key, state, value),
+            (self.find_holder(key),),
         )
 
     # -- CoordinatorShard -------------------------------------------------------------------------------------------
@@ -321,13 +347,17 @@ class ShareCoordinatorShard:
             entry = self._entries[key] = _Entry(_encode_key(stored.ShareUpdateKey, key), offset)
         entry.min_leader_epoch = max(entry.min_leader_epoch, state.leader_epoch)
         if snapshot is None:
+            previous_count = len(entry.state.batches)
             entry.state = entry.state.merge(state)
+            if record.parsed is not None:  # a shard that is loading is charged as a whole
+                self._limit.add(BATCH_BYTES * (len(entry.state.batches) - previous_count), entry.tenant)
             entry.update_count += 1
         else:
             entry.state, entry.snapshot_offset, entry.snapshot_epoch = state, offset, snapshot.snapshot_epoch
             entry.create_timestamp_ms, entry.write_timestamp_ms = snapshot.create_timestamp, snapshot.write_timestamp
             entry.update_count, entry.min_start_offset = 0, UNINITIALIZED
             entry.is_epoch_known = snapshot.leader_epoch != 0
+            entry.tenant = record.tenants[0]
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Do nothing, because share state is not transactional."""
@@ -337,6 +367,10 @@ class ShareCoordinatorShard:
 
     def on_unloaded(self) -> None:
         """Do nothing, because the shard has no timers."""
+
+
+def _entry_bytes(key: SharePartitionKey) -> int:
+    return ENTRY_BYTES + 2 * getsizeof(key.group_id)
 
 
 def _check_epoch(requested: int, current: int, error_code: ErrorCode) -> None:

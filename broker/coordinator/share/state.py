@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from odradek.protocol.uuids import format_uuid, parse_uuid
+from odradek.storage.limits import UNKNOWN_TENANT
 
 # Delivery states, as in Kafka's RecordState. Acquisitions are not stored: after a restart the records are available.
 AVAILABLE: Final = 0
@@ -18,6 +19,9 @@ ARCHIVED: Final = 4
 
 UNINITIALIZED: Final = -1
 """A start offset or a count that is not known yet. In a write, a start offset or an epoch that does not change."""
+
+BATCH_BYTES: Final = 150
+"""The estimated memory of a `StateBatch`."""
 
 MAX_WRITE_BATCHES: Final = 500
 """More batches are split into several writes, between which the event loop runs."""
@@ -68,6 +72,7 @@ class ShareState(NamedTuple):
         delivery_complete_count: Number of acknowledged or archived records from start_offset onwards (KIP-1226).
         batches: Ranges from start_offset onwards. In a stored state they are sorted and do not overlap, but may have
             gaps, which have never been delivered.
+        tenant: Only in an initialization: the tenant that will hold the state.
     """
 
     state_epoch: int = 0
@@ -75,6 +80,7 @@ class ShareState(NamedTuple):
     start_offset: int = UNINITIALIZED
     delivery_complete_count: int = UNINITIALIZED
     batches: Sequence[StateBatch] = ()
+    tenant: str = UNKNOWN_TENANT
 
     def merge(self, update: ShareState) -> ShareState:
         """Return the state after an update. Only an initialization changes the state epoch."""

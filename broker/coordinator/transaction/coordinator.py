@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -39,7 +39,7 @@ from odradek.broker.coordinator.transaction.errors import (
 )
 from odradek.broker.coordinator.transaction.markers import ExponentialBackoff, TransactionMarkerSender
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.coordinator.transaction.shard import TransactionShard
+from odradek.broker.coordinator.transaction.shard import PARTITION_BYTES, TransactionShard
 from odradek.broker.coordinator.transaction.state import (
     PREPARED_STATES,
     STATES_BY_LABEL,
@@ -49,11 +49,13 @@ from odradek.broker.coordinator.transaction.state import (
 )
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -138,6 +140,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Returns the finalized transaction.version.
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
+        threads: Divides the executor's threads among tenants. None if no other coordinator shares them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
         min_producer_id: Producers with lower ids are fenced, because a restore may have lost their latest state. They
             could otherwise commit a part of a transaction.
@@ -164,6 +167,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Callable[[], int],
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
+        threads: FairSemaphore | None = None,
         max_batch_bytes: int = 1_000_000,
         min_producer_id: int = 0,
         has_remote_leaders: bool = False,
@@ -173,7 +177,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._min_producer_id = min_producer_id
         self._shards_move = shards_move
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
-        self._limits = limits
+        limits = limits or ResourceLimits()
+        self._threads = threads or FairSemaphore(limits.coordinator_threads)
         self._time_source = time_source
         self._config = config
         self._producer_id_manager = producer_ids
@@ -188,6 +193,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             internal_topics,
             now_ms=now_ms,
             max_batch_bytes=max_batch_bytes,
+            limits=limits,
         )
         self._abort_timer = self._timers.create_timer(self._abort_periodically)
         self._id_expiration_timer = self._timers.create_timer(self._expire_periodically)
@@ -219,7 +225,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     # -- producers --------------------------------------------------------------------------------------------------
 
     async def init_producer_id(
-        self, transactional_id: str, timeout_ms: int, expected: ProducerIdAndEpoch | None
+        self, transactional_id: str, timeout_ms: int, expected: ProducerIdAndEpoch | None, tenant: str = UNKNOWN_TENANT
     ) -> ProducerIdAndEpoch:
         """Handle InitProducerId for a transactional id, fencing the previous producer.
 
@@ -227,6 +233,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             transactional_id: The id to initialize.
             timeout_ms: Transaction timeout.
             expected: The producer's current id and epoch when it recovers from an error, or None.
+            tenant: The sender of the request.
 
         Returns:
             The producer id and epoch to use.
@@ -240,12 +247,13 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise InvalidTransactionalRequest
         if not 0 < timeout_ms <= self._config.max_timeout_ms:
             raise InvalidTransactionTimeout
-        partition = self._partition_for(transactional_id)
         producer = await self._execute_with_producer_id(
-            partition,
+            self._partition_for(transactional_id),
+            transactional_id,
             lambda shard, new_producer_id: shard.init_producer_id(
-                transactional_id, expected, timeout_ms, new_producer_id
+                transactional_id, expected, timeout_ms, new_producer_id, tenant
             ),
+            tenant,
         )
         if producer is None:
             raise ConcurrentTransactions
@@ -258,6 +266,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partitions: Collection[TopicPartition],
         *,
         client_transaction_version: int = 0,
+        tenant: str = UNKNOWN_TENANT,
     ) -> None:
         """Add partitions to a transaction, starting it if necessary.
 
@@ -266,6 +275,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             producer: Its producer id and epoch.
             partitions: Partitions to add.
             client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
+            tenant: The sender of the request.
 
         Raises:
             CoordinatorError: The producer is unknown or fenced, or the transaction is still changing state.
@@ -274,12 +284,14 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         # again queues the request behind that batch, which is much faster than the leader's retry backoff.
         for attempts_left in reversed(range(MAX_ADD_ATTEMPTS if self._has_remote_leaders else 1)):
             try:
-                return await self._runtime.execute(
+                return await self._execute(
                     self._partition_for(transactional_id),
+                    transactional_id,
                     lambda shard: shard.add_partitions(
-                        transactional_id, producer, partitions, client_transaction_version
+                        transactional_id, producer, partitions, client_transaction_version, tenant
                     ),
-                    is_batchable=True,
+                    tenant,
+                    PARTITION_BYTES * len(partitions),
                 )
             except ConcurrentTransactions:
                 if not attempts_left or self.is_ending(transactional_id):
@@ -293,6 +305,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partitions: Collection[TopicPartition],
         *,
         add: bool,
+        tenant: str = UNKNOWN_TENANT,
     ) -> dict[TopicPartition, ErrorCode]:
         """Verify that partitions are part of a producer's transaction (KIP-890).
 
@@ -302,6 +315,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             producer_epoch: Its epoch.
             partitions: Partitions that the producer wants to write to.
             add: True to add missing partitions to the transaction instead of rejecting them (transaction version 2).
+            tenant: The sender of the request.
 
         Returns:
             An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
@@ -312,7 +326,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 partition = self._partition_for(transactional_id)
                 return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
             await self.add_partitions(
-                transactional_id, producer, partitions, client_transaction_version=TRANSACTION_VERSION_2
+                transactional_id, producer, partitions, client_transaction_version=TRANSACTION_VERSION_2, tenant=tenant
             )
         except CoordinatorError as error:
             return dict.fromkeys(partitions, error.error_code)
@@ -333,7 +347,13 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return transaction is not None and transaction.state in PREPARED_STATES
 
     async def end_transaction(
-        self, transactional_id: str, producer: ProducerIdAndEpoch, *, is_commit: bool, client_transaction_version: int
+        self,
+        transactional_id: str,
+        producer: ProducerIdAndEpoch,
+        *,
+        is_commit: bool,
+        client_transaction_version: int,
+        tenant: str = UNKNOWN_TENANT,
     ) -> ProducerIdAndEpoch:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
@@ -349,6 +369,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             producer: Its producer id and epoch.
             is_commit: True to commit, False to abort.
             client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
+            tenant: The sender of the request.
 
         Returns:
             The producer id and epoch for the next transaction.
@@ -360,6 +381,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partition = self._partition_for(transactional_id)
         next_producer = await self._execute_with_producer_id(
             partition,
+            transactional_id,
             lambda shard, new_producer_id: shard.end_transaction(
                 transactional_id,
                 producer,
@@ -367,6 +389,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 client_transaction_version=client_transaction_version,
                 new_producer_id=new_producer_id,
             ),
+            tenant,
         )
         if self._has_remote_leaders:
             await self._wait_for_completion(transactional_id, is_required=next_producer == producer)
@@ -384,19 +407,35 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise ConcurrentTransactions
 
     async def _execute_with_producer_id(
-        self, partition: int, operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]]
+        self,
+        partition: int,
+        transactional_id: str,
+        operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
+        tenant: str = UNKNOWN_TENANT,
     ) -> R:
         """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
         try:
-            return await self._runtime.execute(partition, lambda shard: operation(shard, None), is_batchable=True)
+            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None), tenant)
         except ProducerIdNeeded:
             new_producer_id = await self._producer_id_manager.generate_producer_id()
-        return await self._runtime.execute(
-            partition, lambda shard: operation(shard, new_producer_id), is_batchable=True
-        )
+        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
+
+    def _execute(
+        self,
+        partition: int,
+        transactional_id: str,
+        operation: Callable[[TransactionShard], CoordinatorResult[R]],
+        tenant: str = UNKNOWN_TENANT,
+        size_bytes: int = 0,
+    ) -> Awaitable[R]:
+        """Run a batchable operation in the turn of its sender or, if that is unknown, of the transaction's producer."""
+        if not tenant and (transaction := self._runtime.get_shard(partition).transactions.get(transactional_id)):
+            tenant = transaction.producer_tenant
+        size_bytes += len(transactional_id)
+        return self._runtime.execute(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
@@ -424,9 +463,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         backoff = ExponentialBackoff(self._time_source)
         while not shard.is_closed:
             try:
-                await self._runtime.execute(
-                    shard.partition, lambda shard: shard.complete(transactional_id), is_batchable=True
-                )
+                await self._execute(shard.partition, transactional_id, lambda shard: shard.complete(transactional_id))
                 return
             except NotCoordinator:
                 return  # The partition's next leader completes the transaction.
@@ -463,7 +500,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     async def _abort_if_timed_out(self, partition: int, transactional_id: str) -> None:
         try:
             was_aborted = await self._execute_with_producer_id(
-                partition, lambda shard, new_producer_id: shard.abort_if_timed_out(transactional_id, new_producer_id)
+                partition,
+                transactional_id,
+                lambda shard, new_producer_id: shard.abort_if_timed_out(transactional_id, new_producer_id),
             )
         except NotCoordinator:
             raise
@@ -479,10 +518,20 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     def _expire_periodically(self) -> None:
         self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
-        self._tasks.spawn("expire-transactional-ids", self._submit_to_all_shards(self._expire_transactional_ids))
+        self._tasks.spawn("expire-transactional-ids", self.expire_transactional_ids({}))
 
-    def _expire_transactional_ids(self, shard: TransactionShard) -> CoordinatorResult[None]:
-        result = shard.expire_idle_ids(self._config.transactional_id_expiration_ms)
+    async def expire_transactional_ids(self, retention_ms: Mapping[str, int]) -> None:
+        """Delete idle transactional ids.
+
+        Args:
+            retention_ms: The expiration times of individual tenants.
+        """
+        await self._submit_to_all_shards(partial(self._expire_transactional_ids, retention_ms))
+
+    def _expire_transactional_ids(
+        self, retention_ms: Mapping[str, int], shard: TransactionShard
+    ) -> CoordinatorResult[None]:
+        result = shard.expire_idle_ids(self._config.transactional_id_expiration_ms, retention_ms)
         if result.response:
             logger.info("transactional ids expired partition=%d count=%d", shard.partition, result.response)
         return CoordinatorResult(None, result.records, result.on_written, replay_records=False, is_atomic=False)
@@ -508,7 +557,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         return transaction
 
     async def list_transactions(
-        self, filters: TransactionFilter, id_pattern: str = "", may_describe: Callable[[str], bool] | None = None
+        self,
+        filters: TransactionFilter,
+        id_pattern: str = "",
+        may_describe: Callable[[str], bool] | None = None,
+        tenant: str = UNKNOWN_TENANT,
     ) -> list[TransactionListing]:
         """Handle ListTransactions.
 
@@ -517,6 +570,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             id_pattern: Regex that transactional ids must fully match, or "" for all.
             may_describe: Selects the ids that the client may see; None selects all. It is applied first, because the
                 time that a pattern takes to match would reveal the others.
+            tenant: The sender of the request.
 
         Returns:
             The matching transactional ids with their metadata.
@@ -529,13 +583,12 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         if may_describe is not None:
             listings = [listing async for listing in sliced(listings) if may_describe(listing.transactional_id)]
         if filters.states or filters.producer_ids or filters.duration_ms >= 0:
-            listings = await self._run_in_executor(partial(list, filters.select(listings, now_ms=self._now_ms())))
-        if not id_pattern:
-            return listings
-        matches: list[TransactionListing] = await self._run_in_executor(
-            partial(filter_by_id_pattern, id_pattern, listings)
-        )
-        return matches
+            async with self._threads.hold(tenant):
+                listings = await self._run_in_executor(partial(list, filters.select(listings, now_ms=self._now_ms())))
+        if id_pattern:
+            async with self._threads.hold(tenant):
+                listings = await self._run_in_executor(partial(filter_by_id_pattern, id_pattern, listings))
+        return listings
 
     def _iter_listings(self) -> Iterator[TransactionListing]:
         for shard in self.shards():

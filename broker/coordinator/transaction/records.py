@@ -13,6 +13,7 @@ from collections.abc import Collection
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, prefix_version
+from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
@@ -41,7 +42,9 @@ def transaction_record(
         value.next_producer_id = transaction.next_producer_id
         value.client_transaction_version = transaction.client_transaction_version
     return CoordinatorRecord(
-        _encode_key(transactional_id), prefix_version(value_version, encode_bytes(value, value_version))
+        _encode_key(transactional_id),
+        prefix_version(value_version, encode_bytes(value, value_version)),
+        tenants=(transaction.tenant, transaction.producer_tenant),
     )
 
 
@@ -61,7 +64,7 @@ def parse_key(key: bytes) -> str | None:
     return decode(TransactionLogKey, 0, key, VERSION_SIZE).transactional_id
 
 
-def parse_value(value: bytes) -> TransactionMetadata | None:
+def parse_value(value: bytes, tenants: tuple[str, ...] = NO_TENANTS) -> TransactionMetadata | None:
     """Return the metadata in a value, or None for an unsupported version.
 
     Raises:
@@ -90,6 +93,8 @@ def parse_value(value: bytes) -> TransactionMetadata | None:
         previous_producer_id=parsed.previous_producer_id,
         next_producer_id=parsed.next_producer_id,
         client_transaction_version=parsed.client_transaction_version,
+        tenant=tenants[0],
+        producer_tenant=tenants[-1],
     )
 
 

@@ -13,11 +13,11 @@ Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from sys import getsizeof
 from typing import TypeVar
 
-from odradek.broker.coordinator.errors import acquire_or_reject
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.coordinator.transaction import rules
 from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions, ProducerFenced
@@ -39,6 +39,7 @@ from odradek.broker.coordinator.transaction.state import (
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -90,7 +91,7 @@ class TransactionShard:
             if record.value is None:
                 self.transactions.pop(transactional_id, None)
                 return
-            transaction = parse_value(record.value)
+            transaction = parse_value(record.value, record.tenants)
         if transactional_id is None or transaction is None:
             logger.warning(
                 "skipping transaction state record with unknown type or version partition=%d offset=%d",
@@ -129,13 +130,14 @@ class TransactionShard:
 
     def measure_usage(self) -> Iterator[Usage]:
         """Yield parts of the estimated memory. The shard may change between two parts."""
-        transactions = self.transactions
-        yield (
-            self._limits.transactional_ids,
-            TRANSACTIONAL_ID_BYTES * len(transactions) + sum(map(getsizeof, transactions)),
-        )
-        partition_count = sum(len(transaction.partitions) for transaction in transactions.values())
-        yield self._limits.open_transactions, PARTITION_BYTES * partition_count
+        for transactional_id, transaction in self.transactions.copy().items():
+            yield (
+                self._limits.transactional_ids,
+                TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id),
+                transaction.tenant,
+            )
+            if size := PARTITION_BYTES * len(transaction.partitions):
+                yield self._limits.open_transactions, size, transaction.producer_tenant
 
     def timed_out_ids(self) -> list[str]:
         """Return the transactional ids whose ongoing transactions have timed out."""
@@ -172,7 +174,12 @@ class TransactionShard:
     # -- operations ---------------------------------------------------------------------------------------------------
 
     def init_producer_id(
-        self, transactional_id: str, expected: ProducerIdAndEpoch | None, timeout_ms: int, new_producer_id: int | None
+        self,
+        transactional_id: str,
+        expected: ProducerIdAndEpoch | None,
+        timeout_ms: int,
+        new_producer_id: int | None,
+        tenant: str = UNKNOWN_TENANT,
     ) -> CoordinatorResult[ProducerIdAndEpoch | None]:
         """Initialize a producer. The response is None if an ongoing transaction must be aborted first.
 
@@ -181,9 +188,10 @@ class TransactionShard:
             expected: The producer id and epoch in the request (KIP-360), or None if it has none.
             timeout_ms: The producer's transaction.timeout.ms.
             new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
+            tenant: The sender of the request.
 
         Raises:
-            ApiError: The transactional id is new, and the broker has reached its limit on them.
+            ApiError: The transactional id is new, and the tenant has used its share of their limit.
             CoordinatorError: See `rules.init_producer_id`.
             ProducerIdNeeded: The call must be repeated with `new_producer_id`.
         """
@@ -191,9 +199,14 @@ class TransactionShard:
         updated = rules.init_producer_id(
             self._find_transaction(transactional_id, expected), expected, timeout_ms, context
         )
-        if transactional_id not in self.transactions:
+        if updated.state not in PREPARED_STATES:
             size = TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id)
-            acquire_or_reject(self._limits.transactional_ids, size, ErrorCode.POLICY_VIOLATION)
+            previous_size = size if transactional_id in self.transactions else 0
+            with Admission(self._limits, tenant) as admission:
+                holder = admission.replace(
+                    self._limits.transactional_ids, size, holder=updated.tenant, previous_size=previous_size
+                )
+            updated = updated._replace(tenant=holder, producer_tenant=tenant)
         return self._begin_transition(
             transactional_id, updated, None if updated.state in PREPARED_STATES else updated.producer
         )
@@ -204,6 +217,7 @@ class TransactionShard:
         producer: ProducerIdAndEpoch,
         partitions: Collection[TopicPartition],
         client_transaction_version: int,
+        tenant: str = UNKNOWN_TENANT,
     ) -> CoordinatorResult[None]:
         """Add partitions to a transaction, starting it if necessary.
 
@@ -212,9 +226,10 @@ class TransactionShard:
             producer: The producer id and epoch in the request.
             partitions: The partitions to add. Nothing is written if the ongoing transaction has all of them.
             client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
+            tenant: The sender, which takes the transaction over. If it is unknown, the producer's tenant is charged.
 
         Raises:
-            ApiError: The broker has reached its memory limit for open transactions.
+            ApiError: The tenant has used its share of the limit for open transactions.
             CoordinatorError: See `rules.add_partitions`.
         """
         current = self._find_transaction(transactional_id, producer)
@@ -223,8 +238,16 @@ class TransactionShard:
             current, producer, partitions, version, self._transition_context(transactional_id)
         )
         if current is not None and updated is not None:
-            size = PARTITION_BYTES * (len(updated.partitions) - len(current.partitions))
-            acquire_or_reject(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+            with Admission(self._limits, tenant or current.producer_tenant) as admission:
+                holder = admission.replace(
+                    self._limits.open_transactions,
+                    PARTITION_BYTES * len(updated.partitions),
+                    holder=current.producer_tenant,
+                    previous_size=PARTITION_BYTES * len(current.partitions),
+                    code=ErrorCode.COORDINATOR_NOT_AVAILABLE,
+                )
+            if holder != updated.producer_tenant:
+                updated = updated._replace(producer_tenant=holder)
         return CoordinatorResult(None) if updated is None else self._begin_transition(transactional_id, updated, None)
 
     def end_transaction(
@@ -281,14 +304,16 @@ class TransactionShard:
             raise ConcurrentTransactions
         return self._begin_transition(transactional_id, prepare_complete(current, now_ms=self._now_ms()), None)
 
-    def expire_idle_ids(self, expiration_ms: int) -> CoordinatorResult[int]:
+    def expire_idle_ids(self, expiration_ms: int, tenant_retention_ms: Mapping[str, int]) -> CoordinatorResult[int]:
         """Delete idle transactional ids, responding with the number deleted."""
         now_ms = self._now_ms()
         expired_ids = [
             key
             for key, metadata in self.transactions.items()
             if key not in self._ids_being_written
-            and rules.is_expired(metadata, now_ms=now_ms, expiration_ms=expiration_ms)
+            and rules.is_expired(
+                metadata, now_ms=now_ms, expiration_ms=tenant_retention_ms.get(metadata.tenant, expiration_ms)
+            )
         ]
         self._ids_being_written.update(expired_ids)
         return CoordinatorResult(

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
 from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 NO_START_TIMESTAMP = -1
@@ -82,6 +83,10 @@ class TransactionMetadata(NamedTuple):
     """Previous epoch, used to detect retries. Not persisted, so it is lost on restart."""
     client_transaction_version: int = 0
     """Transaction version (KIP-890) that the last transition used. From version 2, EndTxn bumps the epoch."""
+    tenant: str = UNKNOWN_TENANT
+    """The holder of the transactional id."""
+    producer_tenant: str = UNKNOWN_TENANT
+    """The tenant that has last initialized the producer or added a partition. It holds the open transaction."""
 
     @property
     def is_epoch_exhausted(self) -> bool:

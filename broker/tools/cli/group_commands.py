@@ -38,6 +38,11 @@ def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int
     add("--group", action="append", default=[], metavar="GROUP", help=f"{group_type} group to act on (repeatable)")
     add("--all-groups", action="store_true", help=f"apply to all {group_type} groups")
     add(
+        "--tenant",
+        metavar="TENANT",
+        help="with --list or --all-groups: only groups created by this principal or address",
+    )
+    add(
         "--topic",
         action="append",
         default=[],
@@ -87,7 +92,9 @@ def select_group_ids(
 ) -> list[str]:
     """Return the sorted values of --group, or with --all-groups the groups of some protocol types."""
     if options.all_groups:
-        return [group.group_id for group in list_groups(client, protocol_types=protocol_types)]
+        return [group.group_id for group in list_groups(client, protocol_types=protocol_types, tenant=options.tenant)]
+    if options.tenant is not None:
+        raise CommandError("--tenant cannot be used with --group")
     return sorted(set(options.group))
 
 

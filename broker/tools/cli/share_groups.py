@@ -91,7 +91,7 @@ def _print_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) ->
 
 def _list(client: ClusterClient, options: Namespace) -> int:
     states = parse_choices("states", options.state, GROUP_STATES)
-    groups = list_groups(client, states, protocol_types=(SHARE_PROTOCOL_TYPE,))
+    groups = list_groups(client, states, protocol_types=(SHARE_PROTOCOL_TYPE,), tenant=options.tenant)
     if options.json:
         for group in groups:
             print_json({"group": group.group_id, "state": group.state})

@@ -21,6 +21,7 @@ from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicIm
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.config.views import GroupCoordinatorConfig, ListenerConfig
@@ -206,8 +207,10 @@ class GroupRig:
         is_started: bool = True,
         is_clustered: bool = False,
         topics: dict[str, TopicImage] | None = None,
+        limits: ResourceLimits | None = None,
         **config: Any,
     ) -> None:
+        self.limits = limits or ResourceLimits()
         self.log = log or MemoryLog()
         self.time = time or SimTime()
         self.tasks = FakeTaskSpawner()
@@ -246,6 +249,7 @@ class GroupRig:
             list_end_offsets=self._list_end_offsets,
             run_in_executor=run_inline,
             shards_move=is_clustered,
+            limits=self.limits,
         )
         handlers = (
             FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID, self.image, StubCoordinator()),

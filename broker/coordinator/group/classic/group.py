@@ -71,6 +71,7 @@ class ClassicGroupMember:
         "session_timeout_ms",
         "session_timer",
         "sync_callback",
+        "tenant",
     )
 
     def __init__(self, member_id: str, request: JoinRequest, session_timer: Timer) -> None:
@@ -79,6 +80,7 @@ class ClassicGroupMember:
         self.protocol_type = request.protocol_type
         self.client_id = request.client_id
         self.client_host = request.client_host
+        self.tenant = request.tenant
         self.rebalance_timeout_ms = request.rebalance_timeout_ms
         self.session_timeout_ms = request.session_timeout_ms
         self.protocols: Protocols = request.protocols
@@ -158,6 +160,13 @@ class InitialRebalanceDelay(NamedTuple):
     remaining_ms: int
 
 
+class PendingMember(NamedTuple):
+    """The expiration timer and the tenant of a member id that has not been used yet."""
+
+    timer: Timer
+    tenant: str
+
+
 class ClassicGroup:
     """A group that uses the classic protocol. A new instance is in the Empty state.
 
@@ -174,6 +183,7 @@ class ClassicGroup:
     group_type: ClassVar[str] = "classic"
 
     __slots__ = (
+        "assignment_tenant",
         "awaiting_join_count",
         "generation_id",
         "group_id",
@@ -186,6 +196,7 @@ class ClassicGroup:
         "pending_members",
         "pending_sync_members",
         "protocol_name",
+        "protocol_tenant",
         "protocol_type",
         "state",
         "state_timestamp_ms",
@@ -198,6 +209,8 @@ class ClassicGroup:
     def __init__(self, group_id: str, *, now_ms: int, join_timer: Timer, sync_timer: Timer) -> None:
         self.group_id = group_id
         self.tenant = UNKNOWN_TENANT  # the tenant that created the group
+        self.protocol_tenant = UNKNOWN_TENANT  # the tenant that chose the protocol type
+        self.assignment_tenant = UNKNOWN_TENANT  # the tenant that sent the assignments
         self.join_timer = join_timer
         self.sync_timer = sync_timer
         self.state = ClassicGroupState.EMPTY
@@ -212,7 +225,7 @@ class ClassicGroup:
         self.members: dict[str, ClassicGroupMember] = {}
         self.static_members: dict[str, str] = {}
         # Ids issued with MEMBER_ID_REQUIRED but not yet used, with their expiration timers.
-        self.pending_members: dict[str, Timer] = {}
+        self.pending_members: dict[str, PendingMember] = {}
         self.pending_sync_members: set[str] = set()
         self.member_count_by_protocol: Counter[str] = Counter()
         self.awaiting_join_count = 0
@@ -286,7 +299,7 @@ class ClassicGroup:
             assert member.group_instance_id not in self.static_members
             self.static_members[member.group_instance_id] = member.member_id
         if not self.members:
-            self.protocol_type = member.protocol_type
+            self.protocol_type, self.protocol_tenant = member.protocol_type, member.tenant
         assert self.protocol_type == member.protocol_type
         if self.leader_id is None:
             self.leader_id = member.member_id
@@ -311,16 +324,16 @@ class ClassicGroup:
         self.remove_pending_member(member_id)
         self.pending_sync_members.discard(member_id)
 
-    def add_pending_member(self, member_id: str, timer: Timer) -> None:
+    def add_pending_member(self, member_id: str, timer: Timer, tenant: str) -> None:
         """Track a member id that was issued with MEMBER_ID_REQUIRED."""
         assert member_id not in self.members
-        self.pending_members[member_id] = timer
+        self.pending_members[member_id] = PendingMember(timer, tenant)
 
     def remove_pending_member(self, member_id: str) -> None:
         """Remove a pending member, if present, and cancel its timer."""
-        timer = self.pending_members.pop(member_id, None)
-        if timer is not None:
-            timer.cancel()
+        pending = self.pending_members.pop(member_id, None)
+        if pending is not None:
+            pending.timer.cancel()
 
     def replace_static_member(self, old_member_id: str, replacement: ClassicGroupMember) -> None:
         """Replace a static member with its restarted instance, which has a new member id.
@@ -347,7 +360,7 @@ class ClassicGroup:
     def update_member(self, member: ClassicGroupMember, request: JoinRequest, respond: JoinCallback) -> None:
         """Update a rejoining member's protocols and timeouts, and store its JoinGroup response callback."""
         self._update_protocol_counts(member, -1)
-        member.protocols = request.protocols
+        member.protocols, member.tenant = request.protocols, request.tenant
         self._update_protocol_counts(member, 1)
         member.rebalance_timeout_ms = request.rebalance_timeout_ms
         member.session_timeout_ms = request.session_timeout_ms
@@ -527,4 +540,6 @@ def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | N
         current_state_timestamp=NO_TIMESTAMP if timestamp_ms is None else timestamp_ms,
         members=members,
     )
-    return classic_group_record(group.group_id, value)
+    member_tenants = [member.tenant for member in group.members.values()]
+    tenants = (group.tenant, group.protocol_tenant, group.assignment_tenant, *member_tenants)
+    return classic_group_record(group.group_id, value)._replace(tenants=tenants)

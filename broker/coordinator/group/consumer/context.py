@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
+from odradek.broker.coordinator.errors import CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
+
+TASK_BYTES = 4_000
 
 
 class ConsumerGroupContext:
@@ -27,8 +32,10 @@ class ConsumerGroupContext:
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         limits: ResourceLimits | None = None,
+        threads: FairSemaphore | None = None,
     ) -> None:
         self.limits = limits or ResourceLimits()
+        self.threads = threads or FairSemaphore(self.limits.coordinator_threads)
         self.classic_group_max_size = config.max_size
         self.config: ConsumerGroupConfig = config.consumer
         self.image = image
@@ -41,6 +48,23 @@ class ConsumerGroupContext:
         # Metadata log offset of the latest image in which a topic was created or an ACL changed. Regexes that were
         # resolved against an earlier image must be resolved again.
         self.regex_refresh_offset = -1
+
+    @asynccontextmanager
+    async def take_turn(self, tenant: str, size_bytes: int) -> AsyncIterator[None]:
+        """Wait for one of the executor's threads, or raise CoordinatorNotAvailable if too much work is waiting.
+
+        Args:
+            tenant: The tenant whose request has caused the work.
+            size_bytes: The memory of the inputs, which can outlive their group.
+        """
+        limit, size_bytes = self.limits.coordinator_queues, TASK_BYTES + size_bytes
+        if not limit.try_acquire(size_bytes, tenant):
+            raise CoordinatorNotAvailable(limit.describe_hit(tenant))
+        try:
+            async with self.threads.hold(tenant):
+                yield
+        finally:
+            limit.add(-size_bytes, tenant)
 
     def record_rebalance(self, group_type: str, group_id: str, reason: str, member: Member | None = None) -> None:
         """Count an epoch bump of a consumer or share group, and remember its reason and the member that caused it."""

@@ -4,7 +4,7 @@ The group epoch is bumped when membership, subscriptions or topic metadata chang
 epoch that the target assignment was computed for. A member's epoch advances to the assignment epoch once the member has
 revoked the partitions that are not in its target assignment.
 
-Except for `metadata_refresh_epoch`, the state changes only when records are replayed. The request handlers in the
+The persistent state changes only when records are replayed. The request handlers in the
 `manager` module create those records and schedule the timeouts.
 
 Mirrors Kafka's ConsumerGroup and ModernGroup.
@@ -104,6 +104,10 @@ class ConsumerGroup:
         ] = {}
         # Not persisted. Group epoch of the last topic metadata refresh, or None if a refresh is needed.
         self.metadata_refresh_epoch: int | None = None
+        # Not persisted. The memory of the latest target assignment stays reserved when a member leaves, so that the
+        # others can take over its partitions at the limit.
+        self.reserved_assignment_bytes = 0
+        self.assignment_tenant = tenant
 
     def __repr__(self) -> str:
         return (
@@ -169,6 +173,7 @@ class ConsumerGroup:
         old = self.members.get(member.member_id)
         if old is not None:
             self._remove_owner_epochs(old)
+            self._remove_instance_id(old)
         self.members[member.member_id] = member
         if old is None or not old.has_same_subscription(member):
             if old is not None:
@@ -187,8 +192,13 @@ class ConsumerGroup:
             return
         self._update_counts(old, -1)
         self._remove_owner_epochs(old)
-        if old.instance_id is not None and self.static_members.get(old.instance_id) == member_id:
-            del self.static_members[old.instance_id]
+        self._remove_instance_id(old)
+        if not self.members:
+            self.reserved_assignment_bytes = 0
+
+    def _remove_instance_id(self, member: ConsumerGroupMember) -> None:
+        if member.instance_id is not None and self.static_members.get(member.instance_id) == member.member_id:
+            del self.static_members[member.instance_id]
 
     def _remove_owner_epochs(self, member: ConsumerGroupMember) -> None:
         for assignment in (member.assigned, member.pending_revocation):
@@ -208,6 +218,10 @@ class ConsumerGroup:
             self._topic_name_counts.update(member.topic_names)  # several times faster
         else:
             _adjust_counts(self._topic_name_counts, member.topic_names, delta)
+            # No limit covers a former subscription, and a dict keeps its table when entries are removed.
+            self._topic_id_cache.pop((member.topic_names, member.topic_regex), None)
+            if len(member.topic_names) > len(self._topic_name_counts):
+                self._topic_name_counts = Counter(self._topic_name_counts)
         if member.topic_regex:
             _adjust_counts(self.regex_counts, (member.topic_regex,), delta)
         if member.server_assignor is not None:
@@ -275,7 +289,10 @@ class ConsumerGroup:
                 cache.clear()
             existing = find_existing_topics(names, topics) + find_existing_topics(resolved.topics, topics)
             ids = frozenset(topics[name].topic_id for name in existing)
-            entry = cache[cache_key] = topics, resolved, ids
+            entry = topics, resolved, ids
+            stored = self.members.get(member.member_id)
+            if stored is not None and stored.has_same_subscription(member):  # otherwise its write may still fail
+                cache[cache_key] = entry
         return entry[2]
 
     def preferred_assignor(self, old: ConsumerGroupMember | None, new: ConsumerGroupMember, default: str) -> str:

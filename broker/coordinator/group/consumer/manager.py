@@ -126,7 +126,7 @@ class MemberUpdate:
         """Append a member metadata record if needed. Return whether the subscribed topic names changed."""
         if self.new == self.old:
             return False
-        self.records.append(member_metadata_record(self._group.group_id, self.new))
+        self.records.append(member_metadata_record(self._group.group_id, self.new, self._group.tenant))
         return self.new.topic_names != self.old.topic_names
 
     def maybe_bump_group_epoch(self, *, has_subscription_changed: bool) -> None:
@@ -142,7 +142,7 @@ class MemberUpdate:
             self._context.record_member_update(
                 "consumer", group.group_id, self.new, has_subscription_changed=has_subscription_changed
             )
-            self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash))
+            self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash, group.tenant))
             logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.group_epoch)
         group.metadata_refresh_epoch = self.group_epoch
         if group.has_legacy_partition_metadata:
@@ -155,7 +155,9 @@ class MemberUpdate:
             group, self._context.get_group_config(group.group_id).assignment_interval_ms
         ):
             return group.assignment_epoch, group.target_assignment(self.new)
-        targets = self._assignment_manager.assign_or_offload(self._build_assignment_job(), self.records)
+        targets = self._assignment_manager.assign_or_offload(
+            group, self._build_assignment_job(), self.records, self.new.tenant
+        )
         if targets is None:
             return group.assignment_epoch, group.target_assignment(self.new)
         return self.group_epoch, targets[self.new.member_id]
@@ -304,12 +306,12 @@ class ConsumerMembershipHandler:
         if classic_group is None:
             if not is_joining:
                 raise GroupIdNotFound(group_id, f"Consumer group {group_id} not found.")
-            return ConsumerGroup(group_id)
+            return ConsumerGroup(group_id, request.tenant)
         if not is_joining:
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
         if classic_group.is_empty:
             records.append(classic_group_tombstone(group_id))
-            return ConsumerGroup(group_id)
+            return ConsumerGroup(group_id, classic_group.tenant)
         return self._migrator.upgrade(classic_group, records)
 
     def _complete_upgrade(self, group: ConsumerGroup) -> None:
@@ -380,7 +382,7 @@ class ConsumerMembershipHandler:
         joining_member = previous_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
         group_id = group.group_id
         records.extend(member_tombstones(group_id, previous_member.member_id))
-        records.append(member_metadata_record(group_id, joining_member))
+        records.append(member_metadata_record(group_id, joining_member, group.tenant))
         records.append(target_assignment_record(group_id, member_id, group.target_assignment(previous_member)))
         records.append(current_assignment_record(group_id, joining_member))
         logger.info(
@@ -444,7 +446,7 @@ class ConsumerMembershipHandler:
         )
         topics = group.subscribed_topics(excluding=members)
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
-        records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash))
+        records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash, group.tenant))
         self._context.record_rebalance("consumer", group_id, reason, members[0])
         return CoordinatorResult(response, records)
 
@@ -512,6 +514,7 @@ def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequ
         topic_regex=or_default(request.topic_regex, member.topic_regex),
         client_id=request.client_id,
         client_host=request.client_host,
+        tenant=request.tenant,
         classic_info=None,
     )
 
@@ -780,6 +783,7 @@ def _apply_join_request(
         topic_regex="",
         client_id=request.client_id,
         client_host=request.client_host,
+        tenant=request.tenant,
         classic_info=ClassicMemberInfo(request.session_timeout_ms, request.protocols),
     )
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import FencedMemberEpoch
 from odradek.broker.coordinator.group.classic.requests import Protocols
+from odradek.storage.limits import UNKNOWN_TENANT
 
 LEAVE_GROUP_MEMBER_EPOCH = -1
 """Member epoch sent to leave the group."""
@@ -82,6 +83,7 @@ class ConsumerGroupMember(NamedTuple):
     state: MemberState = MemberState.STABLE
     assigned: AssignmentWithEpochs = NO_PARTITIONS
     pending_revocation: AssignmentWithEpochs = NO_PARTITIONS
+    tenant: str = UNKNOWN_TENANT
 
     def is_reconciled_to(self, assignment_epoch: int) -> bool:
         """Return whether the member is STABLE and its epoch equals the group's assignment epoch."""

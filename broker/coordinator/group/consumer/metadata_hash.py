@@ -43,7 +43,7 @@ class _GroupHashCache:
         return self._by_names.get(topic_names)
 
     def put(self, topic_names: frozenset[str], hash_value: int) -> None:
-        count = len(topic_names) + 1
+        count = len(topic_names) + 1 + sum(map(len, topic_names)) // 256  # the name of a missing topic can be very long
         self._name_count += count
         if self._name_count > MAX_CACHED_TOPIC_NAMES:
             self._by_names, self._name_count = {}, count

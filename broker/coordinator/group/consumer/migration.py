@@ -87,7 +87,7 @@ class GroupMigrator:
             raise upgrade_error("the group does not use the consumer embedded protocol")
         if len(classic_group.members) > config.max_size:
             raise upgrade_error("the group size exceeds the consumer group maximum size")
-        group = ConsumerGroup(group_id)
+        group = ConsumerGroup(group_id, classic_group.tenant)
         # A member that was given epoch 0 would appear to join again with each heartbeat.
         group.epoch = group.assignment_epoch = max(classic_group.generation_id, INITIAL_GROUP_EPOCH)
         for member in classic_group.members.values():
@@ -142,6 +142,7 @@ class GroupMigrator:
             rack_id=subscription.rack_id or None,
             client_id=member.client_id,
             client_host=member.client_host,
+            tenant=member.tenant,
             rebalance_timeout_ms=member.rebalance_timeout_ms,
             topic_names=frozenset(subscription.topics),
             classic_info=ClassicMemberInfo(member.session_timeout_ms, member.protocols),
@@ -222,7 +223,7 @@ class GroupMigrator:
     def _to_classic_group(
         self, group: ConsumerGroup, members: Iterable[ConsumerGroupMember], targets: dict[str, MemberAssignment]
     ) -> ClassicGroup:
-        classic_group = self._rebalancer.new_group(group.group_id)
+        classic_group = self._rebalancer.new_group(group.group_id, group.tenant)
         classic_group.generation_id = group.epoch
         classic_group.protocol_type = CONSUMER_PROTOCOL_TYPE
         for member in members:
@@ -233,6 +234,7 @@ class GroupMigrator:
                 group_instance_id=member.instance_id,
                 client_id=member.client_id,
                 client_host=member.client_host,
+                tenant=member.tenant,
                 session_timeout_ms=member.classic_info.session_timeout_ms,
                 rebalance_timeout_ms=member.rebalance_timeout_ms,
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
@@ -253,6 +255,7 @@ class GroupMigrator:
             classic_member.assignment = serialize_assignment(
                 assigned, subscription=classic_member.metadata(classic_group.protocol_name)
             )
+        classic_group.assignment_tenant = max(classic_group.members.values(), key=lambda m: len(m.assignment)).tenant
         return classic_group
 
 

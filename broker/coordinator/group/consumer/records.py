@@ -25,6 +25,7 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberState,
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.protocol.stored.consumer_group import (
     ClassicMemberMetadata,
     ClassicProtocol,
@@ -46,6 +47,7 @@ from odradek.protocol.stored.consumer_group import (
     TopicPartitions,
 )
 from odradek.protocol.stored.framing import decode_key, decode_versioned, encode_key, encode_versioned
+from odradek.storage.limits import UNKNOWN_TENANT
 
 VALUE_VERSION = 0
 
@@ -105,7 +107,9 @@ ParsedConsumerRecord = ParsedMemberMetadata | ParsedTargetAssignment | ParsedCur
 # -- writing ---------------------------------------------------------------------------------------------------------
 
 
-def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
+def member_metadata_record(
+    group_id: str, member: ConsumerGroupMember, group_tenant: str = UNKNOWN_TENANT
+) -> CoordinatorRecord:
     """Build the record for a member's client details and subscription."""
     classic_info = member.classic_info
     value = ConsumerGroupMemberMetadataValue(
@@ -127,13 +131,15 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
         ),
     )
     key = ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
-    return build_record(key, value, ParsedMemberMetadata(key, value))
+    return build_record(key, value, ParsedMemberMetadata(key, value), tenants=(group_tenant, member.tenant))
 
 
-def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
+def group_epoch_record(
+    group_id: str, epoch: int, metadata_hash: int, tenant: str = UNKNOWN_TENANT
+) -> CoordinatorRecord:
     """Build the record for the group epoch and metadata hash."""
     value = ConsumerGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
-    return build_record(ConsumerGroupMetadataKey(group_id=group_id), value)
+    return build_record(ConsumerGroupMetadataKey(group_id=group_id), value, tenants=(tenant,))
 
 
 def target_assignment_record(group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
@@ -221,8 +227,8 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
     """Yield the records that create a group with all its members."""
     group_id, members = group.group_id, group.members.values()
     for member in members:
-        yield member_metadata_record(group_id, member)
-    yield group_epoch_record(group_id, group.epoch, group.metadata_hash)
+        yield member_metadata_record(group_id, member, group.tenant)
+    yield group_epoch_record(group_id, group.epoch, group.metadata_hash, group.tenant)
     for member in members:
         yield target_assignment_record(group_id, member.member_id, group.target_assignment(member))
     yield assignment_epoch_record(group_id, group.assignment_epoch, group.assignment_timestamp_ms)
@@ -230,9 +236,11 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
         yield current_assignment_record(group_id, member)
 
 
-def build_record(key: object, value: object, parsed: ParsedConsumerRecord | None = None) -> CoordinatorRecord:
-    """Encode a consumer group or share group record."""
-    return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed)
+def build_record(
+    key: object, value: object, parsed: ParsedConsumerRecord | None = None, *, tenants: tuple[str, ...] = NO_TENANTS
+) -> CoordinatorRecord:
+    """Encode a consumer group or share group record. The first tenant is the group's, and the second the member's."""
+    return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed, tenants)
 
 
 def build_tombstone(key: object) -> CoordinatorRecord:
@@ -253,6 +261,13 @@ def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions
 
 
 # -- reading ---------------------------------------------------------------------------------------------------------
+
+
+def apply_tenants(group: ConsumerGroup, key: object, tenants: tuple[str, ...]) -> None:
+    """Set the holders of a consumer or share group and of the member in `key`, if a replayed record has them."""
+    group.tenant = tenants[0] or group.tenant
+    if tenants[-1] and (member := group.members.get(getattr(key, "member_id", ""))) is not None:
+        group.members[member.member_id] = member._replace(tenant=tenants[-1])
 
 
 def with_metadata(member: ConsumerGroupMember, value: ConsumerGroupMemberMetadataValue) -> ConsumerGroupMember:
@@ -323,7 +338,7 @@ class ConsumerGroupReplayer:
         groups: The groups by id, updated in place.
         on_created: Called with the id of each new group.
         on_member_removed: Called with the group id and member id of each removed member.
-        on_deleted: Called with the id of each deleted group.
+        on_deleted: Called with the id and tenant of each deleted group.
     """
 
     def __init__(
@@ -331,7 +346,7 @@ class ConsumerGroupReplayer:
         groups: dict[str, ConsumerGroup],
         on_created: Callable[[str], None],
         on_member_removed: Callable[[str, str], None],
-        on_deleted: Callable[[str], None],
+        on_deleted: Callable[[str, str], None],
     ) -> None:
         self._groups = groups
         self._on_created = on_created
@@ -352,13 +367,16 @@ class ConsumerGroupReplayer:
         key = decode_key(record.key, (key_type,))
         value = None if record.value is None else decode_versioned(value_type, record.value)[0]
         if value is not None or key.group_id in self._groups:
-            _REPLAY_METHODS[key_type](self, self._get_or_create_group(key.group_id), key, value)
+            group = self._get_or_create_group(key.group_id)
+            _REPLAY_METHODS[key_type](self, group, key, value)
+            apply_tenants(group, key, record.tenants)
 
-    def apply_parsed(self, parsed: ParsedConsumerRecord) -> None:
+    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...] = NO_TENANTS) -> None:
         """Apply a record that this broker just wrote, without decoding it."""
         group = self._get_or_create_group(parsed.group_id)
         if type(parsed) is ParsedMemberMetadata:
             self._replay_member_metadata(group, parsed.key, parsed.value)
+            apply_tenants(group, parsed.key, tenants)
         elif type(parsed) is ParsedTargetAssignment:
             group.target_assignments[parsed.member_id] = parsed.target
         elif type(parsed) is ParsedCurrentAssignment:
@@ -391,7 +409,7 @@ class ConsumerGroupReplayer:
             del self._groups[group.group_id]
             for member_id in group.members:
                 self._on_member_removed(group.group_id, member_id)
-            self._on_deleted(group.group_id)
+            self._on_deleted(group.group_id, group.tenant)
             return
         group.epoch = value.epoch
         group.metadata_hash = value.metadata_hash

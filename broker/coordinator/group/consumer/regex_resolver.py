@@ -14,15 +14,17 @@ handleRegularExpressionsResult. See also docs/design/adr/0010-re2-for-client-pat
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from enum import Enum
+from sys import getsizeof
 from typing import Any
 
-from odradek.broker.coordinator.errors import InvalidRegularExpression
+from odradek.broker.coordinator.errors import CoordinatorNotAvailable, InvalidRegularExpression
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import EMPTY_RESOLVED_REGEX, ConsumerGroup, ResolvedRegex
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.records import group_epoch_record, regex_record, regex_tombstone
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime import regex
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.runtime.slicing import sliced
@@ -152,8 +154,18 @@ class TopicRegexResolver:
         ):
             self._resolving_group_ids.add(group.group_id)
             self._spawn(
-                f"regexes-{group.group_id}", self._resolve(group.group_id, subscribed_regexes, may_describe_topic)
+                f"regexes-{group.group_id}",
+                self._resolve_in_turn(group.group_id, new.tenant, subscribed_regexes, may_describe_topic),
             )
+
+    async def _resolve_in_turn(
+        self, group_id: str, tenant: str, expressions: Collection[str], may_describe_topic: Callable[[str], bool] | None
+    ) -> None:
+        try:
+            async with self._context.take_turn(tenant, sum(map(getsizeof, (group_id, *expressions)))):
+                await self._resolve(group_id, expressions, may_describe_topic)
+        except CoordinatorNotAvailable:  # the next heartbeat retries
+            self._resolving_group_ids.discard(group_id)
 
     async def _resolve(
         self, group_id: str, expressions: Iterable[str], may_describe_topic: Callable[[str], bool] | None
@@ -184,18 +196,23 @@ class TopicRegexResolver:
     def store_resolved_regexes(
         self, group_id: str, regex_records: Sequence[CoordinatorRecord]
     ) -> CoordinatorResult[None]:
-        """Store resolved regexes, skipping any that no member subscribes to anymore."""
+        """Store resolved regexes, skipping any that have no subscriber or exceed their first subscriber's share."""
         group = self._groups.get(group_id)
         if group is None:
             return CoordinatorResult(None)
         records: list[CoordinatorRecord] = []
         has_changed = False
         updated_regexes = dict(group.resolved_regexes)
+        tenants = {member.topic_regex: member.tenant for member in reversed(group.members.values())}
         for record in regex_records:
             _, expression, resolved_regex = record.parsed
             if not group.regex_counts[expression]:
                 continue
-            has_changed |= updated_regexes.get(expression, EMPTY_RESOLVED_REGEX).topics != resolved_regex.topics
+            previous_topics = updated_regexes.get(expression, EMPTY_RESOLVED_REGEX).topics
+            growth = ENTRY_BYTES * (len(resolved_regex.topics) - len(previous_topics))
+            if not self._context.limits.members.try_acquire(growth, tenants[expression]):
+                continue
+            has_changed |= previous_topics != resolved_regex.topics
             updated_regexes[expression] = resolved_regex
             records.append(record)
         topics = group.subscribed_topic_names.union(
@@ -205,7 +222,7 @@ class TopicRegexResolver:
         if has_changed or metadata_hash != group.metadata_hash:
             epoch = group.epoch + 1
             self._context.record_rebalance("consumer", group_id, "the subscribed topics changed")
-            records.append(group_epoch_record(group_id, epoch, metadata_hash))
+            records.append(group_epoch_record(group_id, epoch, metadata_hash, group.tenant))
             group.metadata_refresh_epoch = epoch
             logger.info("bumped group epoch group=%s epoch=%d", group_id, epoch)
         return CoordinatorResult(None, records)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from odradek.broker.coordinator.errors import CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.assignors import (
     AssignmentMemberSpec,
     Assignor,
@@ -24,8 +25,10 @@ from odradek.broker.coordinator.group.consumer.assignors import (
 )
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.limits import admit_assignment
 from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, MemberAssignment
 from odradek.broker.coordinator.group.consumer.records import assignment_epoch_record, target_assignment_record
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 
 logger = logging.getLogger(__name__)
@@ -113,23 +116,32 @@ class TargetAssignmentManager:
         return has_elapsed and not self.is_computing(group.group_id)
 
     def assign_or_offload(
-        self, job: AssignmentJob, records: list[CoordinatorRecord]
+        self, group: ConsumerGroup, job: AssignmentJob, records: list[CoordinatorRecord], tenant: str
     ) -> Mapping[str, MemberAssignment] | None:
-        """Compute the targets now and append their records, or start a large job in an executor and return None."""
+        """Compute the targets now and append their records, or start a large job in an executor and return None.
+
+        The result is also None if the assignment would exceed the share of `tenant`. A later heartbeat tries again.
+        """
+        if not admit_assignment(self._context.limits, group, job.partition_counts.values(), tenant):
+            return None
         if job.cost > MAX_INLINE_COST:
             self._computing_group_ids.add(job.group_id)
-            self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job))
+            self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, tenant))
             return None
         result = job.compute()
         records.extend(result.records.values())
         records.append(self._log_and_build_epoch_record(job, len(result.records)))
         return result.targets
 
-    async def _compute_in_executor(self, job: AssignmentJob) -> None:
+    async def _compute_in_executor(self, job: AssignmentJob, tenant: str) -> None:
         try:
-            result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
-        except Exception:  # The next heartbeat retries the computation.
-            logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.group_epoch)
+            async with self._context.take_turn(
+                tenant, len(job.group_id) + ENTRY_BYTES * (len(job.members) + len(job.partition_counts))
+            ):
+                result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
+        except Exception as error:  # The next heartbeat retries the computation.
+            if not isinstance(error, CoordinatorNotAvailable):
+                logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.group_epoch)
             self._computing_group_ids.discard(job.group_id)
             return
         self._submit(lambda: self.store_result(job, result))

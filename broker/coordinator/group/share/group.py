@@ -6,16 +6,18 @@ group only tracks which share-partitions have state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar, NamedTuple, NoReturn
 
 from odradek.broker.coordinator.errors import GroupIdNotFound
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import merge_assignments
 from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
-from odradek.broker.coordinator.group.limits import ENTRY_BYTES
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.usage import Usage
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 Partitions = Mapping[bytes, frozenset[int]]
 """Partition indexes by topic id."""
@@ -46,8 +48,9 @@ class ShareGroup(ConsumerGroup):
     protocol_type: ClassVar[str] = "share"
     group_type: ClassVar[str] = "share"
 
-    def __init__(self, group_id: str) -> None:
-        super().__init__(group_id)
+    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
+        super().__init__(group_id, tenant)
+        self.topic_tenants: dict[bytes, str] = {}  # the holders of the share-partitions, by topic id
         self.state_partitions = StatePartitions()
         # Not persisted. These spare most heartbeats a scan of all partitions.
         self.may_need_initialization = True
@@ -87,14 +90,11 @@ class ShareGroup(ConsumerGroup):
         """Return the share-partitions that have state."""
         return to_keys(self.group_id, self.state_partitions.initialized)
 
-    def measure_state(self) -> int:
-        """Estimate the memory of the group's share-partitions, in bytes."""
-        return state_bytes(self.state_partitions.initializing) + state_bytes(self.state_partitions.initialized)
-
-
-def state_bytes(partitions: Partitions) -> int:
-    """Estimate the memory that share-partitions use in the group coordinator."""
-    return ENTRY_BYTES * sum(map(len, partitions.values()))
+    def measure_state(self, limit: ResourceLimit) -> Iterator[Usage]:
+        """Yield the estimated memory of the group's share-partitions."""
+        for partitions in (self.state_partitions.initializing, self.state_partitions.initialized):
+            for topic_id, indexes in partitions.items():
+                yield limit, ENTRY_BYTES * len(indexes), self.topic_tenants.get(topic_id, self.tenant)
 
 
 def subtract(partitions: Partitions, removed: Partitions) -> Partitions:

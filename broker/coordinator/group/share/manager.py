@@ -14,7 +14,6 @@ from odradek.broker.coordinator.errors import (
     FencedMemberEpoch,
     GroupIdNotFound,
     GroupMaxSizeReached,
-    acquire_or_reject,
 )
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
@@ -36,7 +35,9 @@ from odradek.broker.coordinator.group.consumer.timers import MemberTimers
 from odradek.broker.coordinator.group.limits import admit_group, admit_heartbeat
 from odradek.broker.coordinator.group.share import records as share_records
 from odradek.broker.coordinator.group.share.assignor import ASSIGNOR_NAME, assign_simple
-from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions, state_bytes, subtract
+from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions, subtract
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,
@@ -45,7 +46,7 @@ from odradek.broker.coordinator.runtime.interfaces import (
 )
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.metadata.image import GROUP_RESOURCE
-from odradek.protocol.errors import ErrorCode
+from odradek.storage.limits import UNKNOWN_TENANT
 
 if TYPE_CHECKING:
     from odradek.config.share_groups import PerShareGroupConfig, ShareGroupConfig
@@ -100,7 +101,7 @@ class ShareGroupManager:
         self._context = context
         self._config = config
         self._assignments = TargetAssignmentManager(groups, context, spawn, submit)
-        self.timers = MemberTimers(timers, submit, self._fence_expired_member)
+        self.timers = MemberTimers(timers, submit, self.fence_expired_member)
 
     def replay(self, record: CoordinatorRecord) -> None:
         """Apply a share group record."""
@@ -113,22 +114,22 @@ class ShareGroupManager:
             for member_id in group.members:
                 self.timers.schedule_session_timeout(group_id, member_id, timeout_ms)
 
-    def get_group(self, group_id: str, *, may_create: bool = False) -> ShareGroup:
-        """Return a share group, or raise GroupIdNotFound. A new group is stored only when its records are replayed."""
+    def get_group(self, group_id: str, *, creator: str | None = None) -> ShareGroup:
+        """Return a share group, or raise GroupIdNotFound. With `creator`, a missing group is new and not stored."""
         if (group := self._groups.get(group_id)) is not None:
             return group
         if self._is_id_in_use(group_id):
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a share group.")
-        if not may_create:
+        if creator is None:
             raise GroupIdNotFound(group_id)
-        return ShareGroup(group_id)
+        return ShareGroup(group_id, creator)
 
     def _get_config(self, group_id: str) -> PerShareGroupConfig:
         return self._config().for_group(self._context.image().configs.get((GROUP_RESOURCE, group_id), {}))
 
     def _bump_epoch(self, group: ShareGroup, metadata_hash: int) -> CoordinatorRecord:
         logger.info("bumped group epoch group=%s epoch=%d", group.group_id, group.epoch + 1)
-        return share_records.group_epoch_record(group.group_id, group.epoch + 1, metadata_hash)
+        return share_records.group_epoch_record(group.group_id, group.epoch + 1, metadata_hash, group.tenant)
 
     # -- membership -------------------------------------------------------------------------------------------------
 
@@ -145,19 +146,21 @@ class ShareGroupManager:
         is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
         if request.epoch > JOIN_GROUP_MEMBER_EPOCH and not self._is_id_in_use(group_id):
             raise GroupIdNotFound(group_id, f"Share group {group_id} not found.")
-        group = self.get_group(group_id, may_create=is_joining)
+        group = self.get_group(group_id, creator=request.tenant if is_joining else None)
         if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
             records = self._fence_member(group, group.get_member(member_id), "left the group")
             return CoordinatorResult(ConsumerHeartbeatResult(member_id, request.epoch), records)
         old = self._validate_member(group, request)
-        admit_heartbeat(self._context.limits, self._groups.get(group_id), request)
+        with Admission(self._context.limits, request.tenant) as admission:
+            request = admit_heartbeat(admission, self._groups.get(group_id), request)
         new = old._replace(
             rack_id=request.rack_id or old.rack_id,
             client_id=request.client_id,
             client_host=request.client_host,
+            tenant=request.tenant,
             topic_names=old.topic_names if request.topic_names is None else request.topic_names,
         )
-        records = [] if new == old else [share_records.member_metadata_record(group_id, new)]
+        records = [] if new == old else [share_records.member_metadata_record(group_id, new, group.tenant)]
 
         has_changed = new.topic_names != old.topic_names or (
             group.epoch == group.assignment_epoch and group.has_unassigned_partitions(image)
@@ -176,7 +179,9 @@ class ShareGroupManager:
         config = self._get_config(group_id)
         target_epoch, target = group.assignment_epoch, group.target_assignment(new)
         if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms):
-            targets = self._assignments.assign_or_offload(self._build_job(group, group_epoch, new), records)
+            targets = self._assignments.assign_or_offload(
+                group, self._build_job(group, group_epoch, new), records, new.tenant
+            )
             if targets is not None:
                 target_epoch, target = group_epoch, targets[member_id]
 
@@ -232,9 +237,10 @@ class ShareGroupManager:
             self._bump_epoch(group, metadata_hash),
         ]
 
-    def _fence_expired_member(
+    def fence_expired_member(
         self, group_id: str, member_id: str, reason: str, epoch: int | None
     ) -> CoordinatorResult[None]:
+        """Remove a member if it still exists."""
         group = self._groups.get(group_id)
         if group is None or member_id not in group.members:
             self.timers.cancel_member(group_id, member_id)
@@ -244,37 +250,56 @@ class ShareGroupManager:
     # -- share-partitions -------------------------------------------------------------------------------------------
 
     def _state_record(self, group: ShareGroup, state: StatePartitions) -> CoordinatorRecord:
-        return share_records.state_partitions_record(group.group_id, state, self._context.image())
+        return share_records.state_partitions_record(group, state, group.topic_tenants, self._context.image())
 
-    def begin_initialization(self, group_id: str) -> CoordinatorResult[tuple[Partitions, int]]:
-        """Mark the subscribed partitions without state as initializing. Respond with them and their state epoch."""
-        group = self.get_group(group_id)
-        partitions = group.find_uninitialized_partitions(self._context.image()) if group.may_need_initialization else {}
+    def begin_initialization(self, group_id: str, tenant: str) -> CoordinatorResult[tuple[Partitions, int]]:
+        """Mark the partitions without state to which a tenant subscribes as initializing.
+
+        Respond with the partitions and their state epoch.
+        """
+        group, image = self.get_group(group_id), self._context.image()
+        partitions = group.find_uninitialized_partitions(image) if group.may_need_initialization else {}
+        group.may_need_initialization = bool(partitions)
+        if partitions:
+            members = [member for member in group.members.values() if member.tenant in (tenant, UNKNOWN_TENANT)]
+            topic_ids = frozenset().union(*{group.subscribed_topic_ids(member, image) for member in members})
+            partitions = {topic_id: indexes for topic_id, indexes in partitions.items() if topic_id in topic_ids}
         if not partitions:
-            group.may_need_initialization = False
             return CoordinatorResult(({}, group.epoch))
         # A new state epoch fences an earlier attempt that is still in flight, which would reset the state.
         is_retry = not partitions.keys().isdisjoint(group.state_partitions.initializing)
         records = [self._bump_epoch(group, group.metadata_hash)] if is_retry else []
         if is_retry:
             self._context.record_rebalance("share", group_id, "the initialization of partitions was retried")
-        records.append(self._mark_initializing(group, partitions))
+        records.append(self._mark_initializing(group, partitions, tenant))
         return CoordinatorResult((partitions, group.epoch + is_retry), records)
 
-    def begin_reset(self, group_id: str, partitions: Partitions) -> CoordinatorResult[int]:
+    def begin_reset(self, group_id: str, partitions: Partitions, tenant: str) -> CoordinatorResult[int]:
         """Mark partitions of an empty or new group as initializing. Respond with their state epoch."""
-        group = self.get_group(group_id, may_create=True)
+        group = self.get_group(group_id, creator=tenant)
         group.validate_delete_group()
-        if partitions and group_id not in self._groups:
-            admit_group(self._context.limits, group_id)
-        return CoordinatorResult(group.epoch, [self._mark_initializing(group, partitions)] if partitions else ())
+        return CoordinatorResult(
+            group.epoch, [self._mark_initializing(group, partitions, tenant)] if partitions else ()
+        )
 
-    def _mark_initializing(self, group: ShareGroup, partitions: Partitions) -> CoordinatorRecord:
+    def _mark_initializing(self, group: ShareGroup, partitions: Partitions, tenant: str) -> CoordinatorRecord:
         initializing, initialized, deleting = group.state_partitions
-        growth_bytes = state_bytes(subtract(subtract(partitions, initializing), initialized))
-        acquire_or_reject(self._context.limits.offsets, growth_bytes, ErrorCode.POLICY_VIOLATION)
-        initializing = merge_assignments((initializing, partitions))
-        return self._state_record(group, StatePartitions(initializing, initialized, deleting.difference(partitions)))
+        tenants, existing = dict(group.topic_tenants), merge_assignments((initializing, initialized))
+        with Admission(self._context.limits, tenant) as admission:
+            if group.group_id not in self._groups:
+                admit_group(admission, group.group_id)
+            for topic_id, indexes in partitions.items():
+                previous = existing.get(topic_id, frozenset())
+                tenants[topic_id] = admission.replace(
+                    admission.limits.offsets,
+                    ENTRY_BYTES * len(previous | indexes),
+                    holder=tenants.get(topic_id, tenant),
+                    previous_size=ENTRY_BYTES * len(previous),
+                )
+        state = StatePartitions(
+            merge_assignments((initializing, partitions)), initialized, deleting.difference(partitions)
+        )
+        return share_records.state_partitions_record(group, state, tenants, self._context.image())
 
     def complete_initialization(self, group_id: str, partitions: Partitions) -> CoordinatorResult[None]:
         """Mark partitions as initialized, unless they are no longer initializing."""

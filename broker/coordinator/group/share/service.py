@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
+from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.share.group import from_keys, to_keys
 from odradek.broker.coordinator.group.share.manager import ShareGroupManager
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
@@ -35,6 +36,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.limits import UNKNOWN_TENANT
 
 logger = logging.getLogger(__name__)
 
@@ -52,8 +54,14 @@ ListEndOffsets = Callable[[Collection[tuple[bytes, int]]], Awaitable[Mapping[tup
 class ExecuteOperation(Protocol):
     """Runs an operation on the shard of a group, and returns its response once the records are committed."""
 
-    async def __call__(self, group_id: str, operation: Callable[[ShareGroupManager], CoordinatorResult[R]]) -> R:
-        """Run the operation."""
+    async def __call__(
+        self,
+        group_id: str,
+        operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
+        tenant: str,
+        size_bytes: int = 0,
+    ) -> R:
+        """Run the operation. See `CoordinatorRuntime.schedule` for `tenant` and `size_bytes`."""
 
 
 class SharePartitionOffsets(NamedTuple):
@@ -136,22 +144,22 @@ class ShareGroupService:
             may_need_initialization = bool(result.records) or manager.get_group(group_id).may_need_initialization
             return result
 
-        response = await self._execute(group_id, heartbeat)
+        response = await self._execute(group_id, heartbeat, request.tenant, request_bytes(request))
         if may_need_initialization and response.epoch > 0 and group_id not in self._changes:
             self._changes[group_id] = asyncio.Event()
-            self._tasks.spawn("initialize-share-partitions", self._initialize_subscribed(group_id))
+            self._tasks.spawn("initialize-share-partitions", self._initialize_subscribed(group_id, request.tenant))
         return response
 
-    async def _initialize_subscribed(self, group_id: str) -> None:
+    async def _initialize_subscribed(self, group_id: str, tenant: str) -> None:
         try:
             while True:  # subscriptions may change meanwhile
                 partitions, epoch = await self._execute(
-                    group_id, lambda manager: manager.begin_initialization(group_id)
+                    group_id, lambda manager: manager.begin_initialization(group_id, tenant), tenant
                 )
                 if not partitions:
                     return
                 start_offsets = dict.fromkeys(to_keys(group_id, partitions), UNINITIALIZED)
-                for failure in (await self._initialize(group_id, start_offsets, epoch)).values():
+                for failure in (await self._initialize(group_id, start_offsets, epoch, tenant)).values():
                     raise failure
         except CoordinatorError as error:  # the next heartbeat retries
             if self._failure_log.allow(asyncio.get_running_loop().time()):
@@ -160,24 +168,27 @@ class ShareGroupService:
             self._changes.pop(group_id).set()
 
     async def _initialize(
-        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], state_epoch: int
+        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], state_epoch: int, tenant: str
     ) -> dict[SharePartitionKey, ShareStateError]:
         if not start_offsets:
             return {}
-        failures = await self._persister.initialize(start_offsets, state_epoch=state_epoch)
+        failures = await self._persister.initialize(start_offsets, state_epoch=state_epoch, tenant=tenant)
         if initialized := from_keys(key for key in start_offsets if key not in failures):
-            await self._execute(group_id, lambda manager: manager.complete_initialization(group_id, initialized))
+            await self._execute(
+                group_id, lambda manager: manager.complete_initialization(group_id, initialized), tenant
+            )
             await self._flush(group_id)
         return failures
 
     async def alter_offsets(
-        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int]
+        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], tenant: str = UNKNOWN_TENANT
     ) -> dict[SharePartitionKey, ShareStateError]:
         """Set start offsets and discard the delivery state, creating the group if necessary.
 
         Args:
             group_id: The group, which must be empty.
             start_offsets: The new start offsets of existing partitions.
+            tenant: The sender of the request.
 
         Returns:
             The failures.
@@ -188,15 +199,20 @@ class ShareGroupService:
         """
         async with self._change_state(group_id):
             partitions = from_keys(start_offsets)
-            epoch = await self._execute(group_id, lambda manager: manager.begin_reset(group_id, partitions))
-            return await self._initialize(group_id, start_offsets, epoch)
+            epoch = await self._execute(
+                group_id, lambda manager: manager.begin_reset(group_id, partitions, tenant), tenant
+            )
+            return await self._initialize(group_id, start_offsets, epoch, tenant)
 
-    async def delete_offsets(self, group_id: str, topic_ids: Collection[bytes]) -> dict[bytes, ShareStateError | None]:
+    async def delete_offsets(
+        self, group_id: str, topic_ids: Collection[bytes], tenant: str = UNKNOWN_TENANT
+    ) -> dict[bytes, ShareStateError | None]:
         """Delete a group's state for some topics.
 
         Args:
             group_id: The group, which must be empty.
             topic_ids: The topics.
+            tenant: The sender of the request.
 
         Returns:
             The failure or None, for each of the topics that had state.
@@ -206,29 +222,30 @@ class ShareGroupService:
             NonEmptyGroup: The group has members.
         """
         async with self._change_state(group_id):
-            outcomes = await self._delete_state(group_id, topic_ids)
+            outcomes = await self._delete_state(group_id, topic_ids, tenant)
             if deleted := [topic_id for topic_id, error in outcomes.items() if error is None]:
-                await self._execute(group_id, lambda manager: manager.complete_deletion(group_id, deleted))
+                await self._execute(group_id, lambda manager: manager.complete_deletion(group_id, deleted), tenant)
             return outcomes
 
-    async def delete_group(self, group_id: str) -> None:
+    async def delete_group(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
         """Delete an empty group and its state.
 
         Args:
             group_id: The group.
+            tenant: The sender of the request.
 
         Raises:
             CoordinatorError: The group is missing or has members, or its state could not be deleted.
         """
         async with self._change_state(group_id):
-            for error in filter(None, (await self._delete_state(group_id, None)).values()):
+            for error in filter(None, (await self._delete_state(group_id, None, tenant)).values()):
                 raise error
-            await self._execute(group_id, lambda manager: manager.delete_group(group_id))
+            await self._execute(group_id, lambda manager: manager.delete_group(group_id), tenant)
 
     async def _delete_state(
-        self, group_id: str, topic_ids: Collection[bytes] | None
+        self, group_id: str, topic_ids: Collection[bytes] | None, tenant: str
     ) -> dict[bytes, ShareStateError | None]:
-        partitions = await self._execute(group_id, lambda manager: manager.begin_deletion(group_id, topic_ids))
+        partitions = await self._execute(group_id, lambda manager: manager.begin_deletion(group_id, topic_ids), tenant)
         if not partitions:
             return {}
         await self._flush(group_id)

@@ -3,12 +3,13 @@
 import itertools
 from collections.abc import Callable
 
+from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import RawClassicMember, subscription
 from tests.support.offsets import commit as commit_offset
 from tests.support.raw_client import produce_values
 from tests.support.tenant_attacks.deployment import TOPIC, Tenant
 from tests.support.tenant_attacks.neighbour import build_batch
-from tests.support.tenant_attacks.registry import Area
+from tests.support.tenant_attacks.registry import Area, Evidence
 from tests.support.transactional_producer import RawProducer, init_producer_id
 
 AREA = Area(
@@ -18,6 +19,7 @@ AREA = Area(
         "odradek.group.offsets.max.bytes": 500_000,
         "odradek.transactional.ids.max.bytes": 500_000,
         "odradek.open.transactions.max.bytes": 500_000,
+        "odradek.coordinator.queued.max.bytes": 300_000,
         "odradek.max.producer.ids": 600,
     }
 )
@@ -61,6 +63,12 @@ def leave_offsets_uncommitted(attacker: Tenant, maximum: int) -> None:
     fill(commit, count * MAX_METADATA_LENGTH)
 
 
+@AREA.attack("odradek.groups.max.bytes", is_stored=True)
+def create_groups_with_long_ids(attacker: Tenant, maximum: int) -> None:
+    client = attacker.connect(attacker.deployment.group_coordinator)
+    fill(lambda size: RawClassicMember(client, attacker.new_id(size)).commit(TOPIC, 0), MAX_ID_LENGTH)
+
+
 @AREA.attack("odradek.group.offsets.max.bytes", is_stored=True)
 def commit_long_metadata(attacker: Tenant, maximum: int) -> None:
     client, count = attacker.connect(attacker.deployment.group_coordinator), min(200, maximum // 50_000)
@@ -74,12 +82,6 @@ def commit_long_metadata(attacker: Tenant, maximum: int) -> None:
         return any(row.error_code for row in response.topics[0].partitions)
 
     fill(commit, count * MAX_METADATA_LENGTH)
-
-
-@AREA.attack("odradek.groups.max.bytes", is_stored=True)
-def create_groups_with_long_ids(attacker: Tenant, maximum: int) -> None:
-    client = attacker.connect(attacker.deployment.group_coordinator)
-    fill(lambda size: RawClassicMember(client, attacker.new_id(size)).commit(TOPIC, 0), MAX_ID_LENGTH)
 
 
 @AREA.attack("odradek.transactional.ids.max.bytes", is_stored=True)
@@ -104,3 +106,30 @@ def invent_producer_ids(attacker: Tenant, maximum: int) -> None:
         produce(TOPIC, 1)
     topic = attacker.create_topic(count)
     fill(lambda size: produce(topic, size), count)
+
+
+@AREA.attack("coordinator.threads", evidence=Evidence.SLOTS)
+def resolve_slow_regexes(attacker: Tenant, maximum: int) -> None:
+    _subscribe_repeatedly(attacker, group_count=2 * maximum, padding=1)
+
+
+@AREA.attack("odradek.coordinator.queued.max.bytes")
+def queue_long_regexes(attacker: Tenant, maximum: int) -> None:
+    _subscribe_repeatedly(attacker, group_count=2 * maximum // MAX_ID_LENGTH, padding=MAX_ID_LENGTH)
+
+
+def _subscribe_repeatedly(attacker: Tenant, *, group_count: int, padding: int) -> None:
+    """Start resolutions of a regular expression that takes much longer to match than to compile."""
+    for _ in range(6):
+        attacker.create_topic(1, attacker.new_id(249))
+    client = attacker.connect(attacker.deployment.group_coordinator)
+    members = [RawConsumerMember(client, attacker.new_id(), "m") for _ in range(group_count)]
+    regex = "(?P<name>.?)" * 32 + "(.?x?){1000}" + f"[{'x' * min(padding, MAX_ID_LENGTH - 4000)}]"
+    remaining = itertools.cycle(members)
+
+    def subscribe() -> None:
+        member = next(remaining)
+        member.join(subscribed_topic_regex=regex)
+        member.leave()
+
+    attacker.repeat(subscribe)

@@ -9,6 +9,7 @@ from odradek.storage.errors import (
     InvalidProducerEpoch,
     InvalidTxnState,
     OutOfOrderSequence,
+    TooManyProducers,
     TransactionCoordinatorFenced,
 )
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
@@ -255,3 +256,19 @@ def test_failed_check_leaves_state_unchanged(log):
         with pytest.raises((OutOfOrderSequence, InvalidProducerEpoch)):
             log.append(**attempt)
     assert repr(log.state.producers[PID]) == before
+
+
+def test_loaded_producers_leave_each_tenant_a_part_of_the_partition(log):
+    log.state.limit.resize(4000)
+    log.state.load([ProducerStateEntry(pid, last_timestamp=0) for pid in range(1000)], offset=0, now_ms=0)
+    with pytest.raises(TooManyProducers):
+        for pid in range(1000, 1020):
+            log.state.admit(pid, "greedy")
+    log.state.admit(2000, "other")
+
+
+def test_markers_of_producers_without_records_cannot_exhaust_the_limit(log):
+    log.state.limit.resize(400)
+    for pid in range(100):
+        log.end_transaction(pid=pid)
+    assert log.state.count == log.state.limit.used == 50

@@ -30,12 +30,12 @@ from odradek.broker.coordinator.share.state import (
 )
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import write_share_group_state
-from odradek.storage.limits import ResourceLimit
 from tests.support.sim.groups import LISTENER, NODE_ID, MemoryLog, SimTime, StorageDown, topic_image
 from tests.support.waiting import settle
 
@@ -60,7 +60,8 @@ class Rig:
     ) -> None:
         self.log, self.time, self.tasks = log or MemoryLog(), SimTime(), TaskOwner("test")
         self.image = image or MetadataImage("c", topics_by_id={TOPIC.topic_id: TOPIC})
-        self.limit = ResourceLimit()
+        self.limits = ResourceLimits()
+        self.limit = self.limits.offsets
         starts = epoch_starts or []
         data_log = SimpleNamespace(
             tp="t", latest_epoch=len(starts) - 1, end_offset_for_epoch=lambda e: (e, starts[e + 1])
@@ -75,7 +76,7 @@ class Rig:
             internal_topics=InternalTopicCreator(lambda _: bool(self.coordinator.shards()), self._create_topic),
             now_ms=self.time.wall_ms,
             image=lambda: self.image,
-            limit=self.limit,
+            limits=self.limits,
             find_partition=lambda _: hosted if starts else None,
             shards_move=is_clustered,
         )
@@ -318,7 +319,7 @@ async def test_state_is_bounded(rig: Rig) -> None:
     batches = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(MAX_STATE_BATCHES + 1)]
     assert await error_of(rig.persister.write(KEY, ShareState(2, batches=batches))) is ErrorCode.INVALID_REQUEST
     await rig.persister.write(KEY, ShareState(2, batches=batches[:1] * 2000))
-    rig.limit.maximum = rig.limit.used
+    rig.limit.resize(rig.limit.used)
     new_key = KEY._replace(group_id="new")
     failures = await rig.persister.initialize({KEY: 0, new_key: 0}, state_epoch=2)
     assert {key: error.error_code for key, error in failures.items()} == {new_key: ErrorCode.POLICY_VIOLATION}

@@ -1,0 +1,134 @@
+"""Which tenant pays for coordinator state, and the turns in a shard's queue."""
+
+from collections import Counter
+
+import pytest
+
+from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.group.classic.requests import JoinRequest, SyncRequest
+from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
+from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
+from odradek.broker.coordinator.runtime.fair_queue import FairQueue
+from odradek.broker.coordinator.runtime.regex import compile_regex
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription
+from odradek.protocol.stored.framing import encode_versioned
+from tests.support.sim.groups import GroupRig
+
+
+async def commit(rig, tenant, *, group="g", partition=0, metadata="", retention_ms=-1):
+    entry = OffsetCommitEntry("t", rig.topics["t"].topic_id, partition, 1, 0, metadata)
+    await rig.coordinator.commit_offsets(CommitRequest(group, -1, "", None, retention_ms, [entry], tenant=tenant))
+
+
+async def join(rig, tenants, metadata=b"", assignment=b"", protocol_type="consumer"):
+    """Form a classic group. The first tenant leads it, and sends `assignment` for the last."""
+    requests = [
+        JoinRequest("g", "", name, "c", "h", 30_000, 30_000, protocol_type, (("range", metadata),), tenant=name)
+        for name in tenants
+    ]
+    tasks = [rig.tasks.spawn("join", rig.coordinator.join(request)) for request in requests]
+    await rig.time.advance(100)
+    leader, last = await tasks[0], await tasks[-1]
+    assignments = {last.member_id: assignment}
+    await rig.coordinator.sync(SyncRequest("g", 1, leader.member_id, tenants[0], None, None, assignments, tenants[0]))
+    return leader.error
+
+
+def heartbeat(tenant, *topics, group="g", **fields):
+    fields |= {"rebalance_timeout_ms": 1000, "topic_names": frozenset(topics), "owned_partitions": {}}
+    return ConsumerHeartbeatRequest(group, tenant, 0, tenant=tenant, **fields)
+
+
+def measure(rig):
+    usage = Counter()
+    for limit, amount, tenant in rig.coordinator.measure_usage():
+        usage[limit.name, tenant] += amount
+    return +usage
+
+
+def charged(rig):
+    return {(limit.name, tenant): held for limit in rig.limits for tenant, held in limit.used_by_tenant.items()}
+
+
+@pytest.mark.parametrize("kind", ["offsets", "expiring offsets", "classic", "consumer", "share"])
+async def test_tenants_of_a_shared_group_pay_for_their_own_part_also_after_loading(kind):
+    rig = GroupRig(initial_rebalance_delay_ms=10)
+    rig.add_topic("large", 500)
+    if kind == "classic":
+        await join(rig, ["heavy", "light"], assignment=bytes(50_000))
+    elif "offsets" in kind:
+        await commit(rig, "light")
+        for partition in range(1, 12):
+            await commit(
+                rig, "heavy", partition=partition, metadata="x" * 4000, retention_ms=-1 if kind == "offsets" else 9
+            )
+    else:
+        for tenant, topic in [("light", "u"), ("heavy", "large")] * 2:
+            await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(tenant, topic))
+            await rig.time.advance(2000)
+    totals = Counter()
+    for (_, tenant), amount in measure(rig).items():
+        totals[tenant] += amount
+    assert totals.keys() == {"light", "heavy"} and totals["light"] < 6000 and totals["heavy"] > 40_000
+    assert charged(rig.restarted()) == measure(rig)
+
+
+async def test_rejected_requests_hold_nothing():
+    rig = GroupRig()
+    assert await join(rig, ["a"], protocol_type="") is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+    with pytest.raises(CoordinatorError):
+        await rig.coordinator.consumer_group_heartbeat(heartbeat("a", topic_regex="("))
+    rig.limits.members.resize(1)
+    for send in (rig.coordinator.consumer_group_heartbeat, rig.coordinator.share_group_heartbeat):
+        with pytest.raises(CoordinatorError, match=r"'a'.*odradek\.group\.members\.max\.bytes"):
+            await send(heartbeat("a", "t"))
+    rig.limits.groups.resize(1)
+    with pytest.raises(CoordinatorError):
+        await commit(rig, "a")
+    assert not charged(rig)
+
+
+async def test_offset_changes_its_holder_only_within_the_share_of_the_sender():
+    rig = GroupRig()
+    await commit(rig, "a")
+    rig.limits.offsets.resize(10_000)
+    rig.limits.shares.overrides = {"full": 1}
+    with pytest.raises(CoordinatorError):
+        await commit(rig, "full", metadata="x" * 1000)
+    for sender, holder in (("full", "a"), ("b", "b")):
+        await commit(rig, sender)
+        assert rig.coordinator.committed_offsets("g")["t"][0].tenant == holder
+
+
+async def test_state_that_is_derived_from_a_small_request_stays_within_the_share():
+    rig, limits = GroupRig(), ResourceLimits()
+    rig.limits.members.resize(30_000)
+    limits.members.resize(30_000)
+    for index in range(400):
+        rig.add_topic(f"t{index}", 1)
+    await join(rig, ["a"], encode_versioned(ConsumerProtocolSubscription(topics=list(rig.topics)), 0))
+    rig.add_topic("large", 500)
+    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large", group="assignment"))
+    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", group="regex", topic_regex=".*"))
+    await rig.time.advance(100)
+    assert rig.limits.members.hit_count == 3
+    assert max(measure(each).total() for each in (rig, rig.restarted(limits=limits))) < 30_000
+
+
+def test_queue_serves_senders_in_turn_and_keeps_an_item_without_senders_behind_earlier_ones():
+    queue = FairQueue()
+    for item in ("a1", "a2", "a3", "0", "b1", "b2"):
+        queue.append(item, tuple(item[:-1]))
+    assert queue.popleft() == "a1"
+    queue.append("c1", ("c",))
+    assert queue.remove_where("b2".__eq__) == ["b2"]
+    queue.append("ac", ("a", "c"))
+    assert [queue.popleft() for _ in range(len(queue))] == ["b1", "c1", "a2", "a3", "0", "ac"]
+
+
+def test_regex_cannot_capture_many_groups():
+    assert compile_regex("(.?)" * 100, "regex").groups == 0
+    with pytest.raises(CoordinatorError):
+        compile_regex("".join(f"(?P<g{index}>.?)" for index in range(100)), "regex")
