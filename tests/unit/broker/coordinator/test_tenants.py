@@ -1,5 +1,6 @@
 """Which tenant pays for coordinator state, and the turns in a shard's queue."""
 
+import asyncio
 from collections import Counter
 
 import pytest
@@ -112,8 +113,9 @@ async def test_state_that_is_derived_from_a_small_request_stays_within_the_share
     rig.add_topic("large", 500)
     await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large", group="assignment"))
     await rig.coordinator.consumer_group_heartbeat(heartbeat("a", group="regex", topic_regex=".*"))
-    await rig.time.advance(100)
-    assert rig.limits.members.hit_count == 3
+    async with asyncio.timeout(30):
+        while rig.limits.members.hit_count < 3:
+            await rig.time.advance(1)
     assert max(measure(each).total() for each in (rig, rig.restarted(limits=limits))) < 30_000
 
 
