@@ -19,7 +19,7 @@ from collections import OrderedDict
 from typing import Final, Generic, Protocol, TypeVar
 
 from odradek._platform import advise_huge_pages
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 
 POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
 MAX_POOLED_BUFFERS: Final = 3
@@ -149,7 +149,7 @@ class RequestMemory:
         self.buffer_pool: list[mmap.mmap] = []
         self._is_pool_idle = True
 
-    def add_buffered(self, delta_bytes: int, tenant: str = UNKNOWN_TENANT) -> None:
+    def add_buffered(self, delta_bytes: int, tenant: str) -> None:
         """Record a change in the size of a receive buffer."""
         self._buffered_bytes += delta_bytes
         self._limit.add(delta_bytes, tenant)

@@ -304,7 +304,7 @@ class SocketServer:
         tls = None
         if listener.uses_tls:
             assert self._tls_acceptor is not None
-            tls = self._tls_acceptor.create_transport(client_socket, self._login_memory)
+            tls = self._tls_acceptor.create_transport(client_socket, self._login_memory, host)
         transport = tls or self._sockets.create_transport(client_socket)
         connection = Connection(self._resources[listener.name], transport, listener, host, self._accepted_count)
         connection.context.client_port = port

@@ -19,8 +19,9 @@ from OpenSSL import SSL
 
 from odradek import _platform
 from odradek.broker.network.connection import Connection
-from odradek.broker.network.memory import RequestMemory
+from odradek.broker.network.memory import Holders, RequestMemory
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.audit import AuditLog
@@ -28,6 +29,7 @@ from odradek.broker.security.errors import describe_error
 from odradek.broker.security.principal import NoMatchingRule
 from odradek.broker.security.tls_listeners import TlsListener, TlsListeners
 from odradek.broker.security.tls_server import MAX_PLAINTEXT_BYTES, TlsSession
+from odradek.storage.limits import ResourceLimit
 
 RECORD_HEADER_BYTES = 5
 MAX_RECORD_BYTES = RECORD_HEADER_BYTES + MAX_PLAINTEXT_BYTES + 2048
@@ -37,8 +39,6 @@ MAX_RECORDS_PER_READ = 64
 MAX_CONTROL_RECORDS = 32
 """By how many the records without data (key updates, renegotiation attempts) may outnumber those with data."""
 MAX_HANDSHAKE_BYTES = 64 * 1024
-MAX_HANDSHAKES = 1024
-"""Number of handshakes that may hold OpenSSL state. Another one aborts the oldest, whose client has stalled."""
 
 _HANDSHAKE_RECORD_TYPE = 22
 _EMPTY = memoryview(b"")
@@ -51,6 +51,7 @@ class TlsAcceptor:
         listeners: The contexts of the TLS listeners.
         audit: Records logins with certificates and failed handshakes.
         run_in_executor: Runs the steps of handshakes.
+        limit: The handshakes that hold OpenSSL state. Another one aborts the oldest of the heaviest address.
         timeout_ms: Time allowed for a handshake, excluding its wait behind other new handshakes.
         failure_delay_ms: Time between a failed handshake and the close, in which the client can read the alert.
     """
@@ -61,6 +62,7 @@ class TlsAcceptor:
         listeners: TlsListeners,
         audit: AuditLog,
         run_in_executor: RunInExecutor,
+        limit: ResourceLimit,
         timeout_ms: int,
         failure_delay_ms: int,
     ) -> None:
@@ -72,23 +74,27 @@ class TlsAcceptor:
         self.buffer = memoryview(bytearray(MAX_RECORD_BYTES + CHUNK_BYTES))
         self.send_buffer = memoryview(bytearray(2 * CHUNK_BYTES))  # suffices for the smallest negotiable records
         # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
-        self.first_steps = asyncio.Semaphore(min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1))
-        self.handshakes: dict[TlsTransport, asyncio.Timeout] = {}  # those with OpenSSL state, oldest first
+        slot_count = min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1)
+        self.first_steps = FairSemaphore(ResourceLimit("", slot_count + 1, limit.shares))
+        self.steps = FairSemaphore(ResourceLimit("", IO_THREADS_PER_DIR + 1, limit.shares))
+        self.handshakes: Holders[TlsTransport] = Holders(limit)
 
-    def create_transport(self, sock: socket.socket, memory: RequestMemory) -> TlsTransport:
+    def create_transport(self, sock: socket.socket, memory: RequestMemory, host: str) -> TlsTransport:
         """Return the transport of an accepted socket. `memory` accounts for the handshake's received bytes."""
-        return TlsTransport(self, sock, memory)
+        return TlsTransport(self, sock, memory, host)
 
 
 class TlsTransport:
     """The server side of a TLS connection, which implements `Transport`."""
 
     _ssl: TlsSession  # created by the first step of the handshake
+    _deadline: asyncio.Timeout  # likewise
 
-    def __init__(self, acceptor: TlsAcceptor, sock: socket.socket, memory: RequestMemory) -> None:
+    def __init__(self, acceptor: TlsAcceptor, sock: socket.socket, memory: RequestMemory, host: str) -> None:
         self.socket = sock
         self.unsent_bytes = 0
         self._acceptor = acceptor
+        self._tenant = host
         self._memory = memory  # what `_buffered_bytes` counts towards
         self._connection: Connection | None = None
         self._loop = asyncio.get_running_loop()
@@ -138,7 +144,7 @@ class TlsTransport:
                 self.socket.send(self._ssl.read_output())
             raise
         finally:
-            self._acceptor.handshakes.pop(self, None)
+            self._acceptor.handshakes.remove(self)
         return self._ssl.get_client_certificate()
 
     async def _run_handshake(self, connection: Connection) -> None:
@@ -147,7 +153,9 @@ class TlsTransport:
         self._is_at_eof = True  # unless the handshake succeeds
         try:
             async with timeout(acceptor.timeout_ms / 1000) as deadline:
-                listener = await self._negotiate(lambda: acceptor.listeners[name], deadline, acceptor.first_steps)
+                listener = await self._negotiate(
+                    lambda: acceptor.listeners[name], deadline, acceptor.first_steps.hold(host)
+                )
                 principal = await self._find_principal(listener)
         except (OSError, NoMatchingRule) as failure:
             self._set_ciphertext(_EMPTY)
@@ -166,13 +174,13 @@ class TlsTransport:
                 acceptor.audit.record_login(listener=name, mechanism="SSL", host=host, principal=principal)
             connection.complete_handshake()
         finally:
-            acceptor.handshakes.pop(self, None)
+            acceptor.handshakes.remove(self)
             self._handshake = None
             if self.socket.fileno() >= 0:
                 self.set_reader(self._reader)
 
     def _discard_openssl_state(self) -> None:
-        self._acceptor.handshakes.pop(self, None)
+        self._acceptor.handshakes.remove(self)
         vars(self).pop("_ssl", None)
 
     async def _negotiate(
@@ -192,11 +200,12 @@ class TlsTransport:
             with suppress(BlockingIOError):
                 if not self.socket.recv(1, socket.MSG_PEEK):  # saves the signature for a client that has given up
                     raise ConnectionError(0, "the client disconnected during the handshake")
-            if len(acceptor.handshakes) >= MAX_HANDSHAKES:
-                oldest = acceptor.handshakes.pop(next(iter(acceptor.handshakes)))
+            handshakes, self._deadline = acceptor.handshakes, deadline
+            if handshakes.limit.used >= handshakes.limit.maximum:
+                oldest = handshakes.evict(handshakes.find_heaviest_tenant())._deadline
                 if not oldest.expired():
                     oldest.reschedule(0)
-            acceptor.handshakes[self] = deadline
+            handshakes.update(self, 1, self._tenant)
             listener = get_listener()
             self._ssl = TlsSession(listener.context)
             is_complete = await self._run_step()
@@ -260,7 +269,8 @@ class TlsTransport:
                 position = end
             return False, position
 
-        outcome = await self._acceptor.run_in_executor(step)
+        async with self._acceptor.steps.hold(self._tenant):
+            outcome = await self._acceptor.run_in_executor(step)
         if isinstance(outcome, ssl.SSLError):
             raise outcome
         is_complete, consumed_bytes = outcome
@@ -298,11 +308,13 @@ class TlsTransport:
 
     def _set_ciphertext(self, data: memoryview) -> None:
         self._ciphertext = data
-        self._memory.add_buffered(-self._buffered_bytes)
-        if self._handshake is None and self._connection is not None:
-            self._memory = self._connection.get_request_memory()
+        connection = self._connection
+        if self._handshake is None and connection is not None and connection.get_request_memory() is not self._memory:
+            self._memory.add_buffered(-self._buffered_bytes, self._tenant)  # the client has authenticated
+            self._memory, self._tenant = connection.get_request_memory(), connection.context.tenant
+            self._buffered_bytes = 0
+        self._memory.add_buffered(len(data) - self._buffered_bytes, self._tenant)
         self._buffered_bytes = len(data)
-        self._memory.add_buffered(self._buffered_bytes)
 
     def recv_into(self, target: memoryview, /) -> int:
         """Decrypt records into `target`. An invalid record counts as EOF, so that earlier requests are processed."""

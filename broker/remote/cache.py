@@ -31,7 +31,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
@@ -496,4 +496,4 @@ class ChunkCache:
     def _account(self, chunk: CachedChunk, factor: int) -> None:
         self._total = self._total.plus(chunk.usage, factor)
         self.size_bytes += factor * chunk.usage.disk_bytes
-        self._pinned_files.used += factor * chunk.usage.files
+        self._pinned_files.add(factor * chunk.usage.files, UNKNOWN_TENANT)

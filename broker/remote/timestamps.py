@@ -175,9 +175,9 @@ class RemoteTimestampSearch:
                     table, data = await self._read_chunk(partition, tenant, index, number)
                     search = partial(_search_chunk, table, data, timestamp, start_offset, partition.log.config)
                     try:
-                        found = await self._executors.run_cpu(partial(search, pooled=True))
+                        found = await self._executors.run_cpu(partial(search, pooled=True), tenant)
                     except PoolLimitExceeded:
-                        found = await self._executors.run_serial(partial(search, pooled=False))
+                        found = await self._executors.run_serial(partial(search, pooled=False), tenant)
                     if found is not None:
                         return found
         return None

@@ -56,6 +56,7 @@ class ResourceLimits:
         self.requests = configured("queued.max.request.bytes")
         self.responses = configured("odradek.queued.max.response.bytes")
         self.login_requests = fixed("login.request.bytes", 16 * 1024 * 1024)
+        self.tls_handshakes = fixed("tls.handshakes", 1024)
         self.waiting_requests = fixed("waiting.request.bytes", self.requests.maximum // 2)
         self.waiting_responses = fixed("waiting.response.bytes", self.responses.maximum // 2)
         self.large_requests = fixed("large.requests", MAX_LARGE_REQUESTS + 1)

@@ -407,6 +407,7 @@ def _create_tls_acceptor(
         ),
         audit=runtime.audit,
         run_in_executor=partial(runtime.executors.run_io, "handshakes"),
+        limit=runtime.limits.tls_handshakes,
         timeout_ms=config.authentication_timeout_ms,
         failure_delay_ms=runtime.static_resolver.get("connection.failed.authentication.delay.ms"),
     )

@@ -71,7 +71,7 @@ class HttpAccessControl:
         if peer.throttle_ms:
             await asyncio.sleep(peer.throttle_ms / 1000)
             raise ConnectionRefusedError("the address has exceeded its connection rate quota")
-        transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()))  # bounded by http.connections
+        transport = acceptor.create_transport(sock, RequestMemory(ResourceLimit()), host)  # bounded by http.connections
         try:
             certificate = await transport.handshake(listener, self._first_handshake_steps.hold(host))
         except ssl.SSLCertVerificationError as error:  # other errors, such as a disconnect, are not login attempts

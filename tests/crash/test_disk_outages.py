@@ -246,7 +246,7 @@ def test_log_creation_does_not_wait_for_stall_detection(harness: DiskFaultHarnes
 
 
 def test_transaction_verification_on_hung_disk_leaves_request_memory_for_others(harness: DiskFaultHarness) -> None:
-    limits = {"queued.max.request.bytes": str(8 * MIB), "transaction.state.log.num.partitions": "1"}
+    limits = {"queued.max.request.bytes": str(9 * MIB), "transaction.state.log.num.partitions": "1"}
     harness.start({STALL_TIMEOUT: "600000", **limits})
     log_dirs.move(harness.client, harness.bad, "__transaction_state")
     healthy = harness.producers_in(harness.good)[0]

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import os.path
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -33,7 +33,8 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -65,7 +66,7 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
 
@@ -118,7 +119,7 @@ class ListOffsetsApi:
         self._remote_reader = remote_reader
         self._partitions = partitions
         self._executors = executors
-        self._expensive_search_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._search_slots: dict[str, FairSemaphore] = {}  # by executor name
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
@@ -226,26 +227,28 @@ class ListOffsetsApi:
             if result is not None:
                 return result
         log = partition.log
-        return await self._search_local(log, log.plan_timestamp_search(timestamp, max_offset=max_offset))
+        return await self._search_local(log, tenant, log.plan_timestamp_search(timestamp, max_offset=max_offset))
 
     async def _find_max_timestamp(
         self, partition: Partition, deadline: float, tenant: str
     ) -> OffsetLookupResult | None:
         """Search the local log first, so that a segment that local retention deletes meanwhile is not missed."""
         log = partition.log
-        local = await self._search_local(log, log.plan_max_timestamp_search(log.log_end_offset))
+        local = await self._search_local(log, tenant, log.plan_max_timestamp_search(log.log_end_offset))
         if not _needs_remote_search(partition, MAX_TIMESTAMP):
             return local
         reader = require_remote_reader(self._remote_reader)
         search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], tenant)
         return await _await_remote(search, deadline) or local
 
-    async def _search_local(self, log: PartitionLog, search: TimestampSearch | None) -> OffsetLookupResult | None:
+    async def _search_local(
+        self, log: PartitionLog, tenant: str, search: TimestampSearch | None
+    ) -> OffsetLookupResult | None:
         """Run a search of the local segments, or raise LogClosed if they change meanwhile."""
         if search is None:
             return None
         try:
-            result = await unless_stalled(partial(self._search, os.path.dirname(log.path), search), log.disk)
+            result = await unless_stalled(partial(self._search, os.path.dirname(log.path), tenant, search), log.disk)
             if log.is_search_valid(search):
                 return result
         except StorageError:
@@ -253,14 +256,21 @@ class ListOffsetsApi:
                 raise
         raise LogClosed(f"{log.path} was modified during the search")
 
-    async def _search(self, log_dir: str, search: TimestampSearch) -> OffsetLookupResult | None:
+    async def _search(self, log_dir: str, tenant: str, search: TimestampSearch) -> OffsetLookupResult | None:
         """Run a search. If it reaches an expensive batch, repeat it where it delays no flush or ordinary search."""
         search.run_expensive = None
         with suppress(PoolLimitExceeded):
-            return await self._executors.run_io(log_dir, search.run)
+            return await self._run_in_turn(log_dir, IO_THREADS_PER_DIR, tenant, search)
         search.run_expensive = self._executors.run_serial_blocking
-        async with self._expensive_search_locks[log_dir]:
-            return await self._executors.run_io(f"search:{log_dir}", search.run)
+        return await self._run_in_turn(f"search:{log_dir}", 1, tenant, search)
+
+    async def _run_in_turn(
+        self, executor: str, slot_count: int, tenant: str, search: TimestampSearch
+    ) -> OffsetLookupResult | None:
+        if executor not in self._search_slots:
+            self._search_slots[executor] = FairSemaphore(ResourceLimit("", slot_count))
+        async with self._search_slots[executor].hold(tenant):
+            return await self._executors.run_io(executor, search.run)
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:
         if isinstance(failure, StorageFailure):

@@ -226,7 +226,7 @@ class ShareLogReader:
                     return read
                 region = read.region
                 share_partition.is_loading_pages = True
-                task = self._tasks.spawn("share-read", self._skip_compacted(share_partition, region, batch))
+                task = self._tasks.spawn("share-read", self._skip_compacted(share_partition, region, batch, tenant))
                 task.add_done_callback(lambda _: region.release())  # noqa: B023 - the loop ends here
                 return None
             records.archive(spans[0].first, read.base_offsets[0])
@@ -356,7 +356,9 @@ class ShareLogReader:
         task.add_done_callback(lambda _: pinned.release())
         return None
 
-    async def _skip_compacted(self, share_partition: SharePartition, region: Region, batch: CompactedBatch) -> None:
+    async def _skip_compacted(
+        self, share_partition: SharePartition, region: Region, batch: CompactedBatch, tenant: str
+    ) -> None:
         """Archive the offsets from `batch.first` to the next record, and remember that record."""
         offset = batch.first  # if the batch cannot be decoded, it is delivered and the consumer reports the error
         try:
@@ -366,7 +368,7 @@ class ShareLogReader:
                     data = await self._executors.run_io(os.path.dirname(share_partition.partition.log.path), read)
                 else:
                     data = bytes(region.data[batch.position : batch.position + batch.size])
-                offset = await self._executors.run_cpu(partial(_find_next_record, data, batch.first))
+                offset = await self._executors.run_cpu(partial(_find_next_record, data, batch.first), tenant)
         finally:
             share_partition.is_loading_pages = False
         share_partition.known_record = offset, batch.base_offset, batch.record_count

@@ -64,6 +64,7 @@ class Server:
             listeners={"SSL": SimpleNamespace(context=create_server_context(SERVER_CONFIG), principal_mapper=None)},
             audit=self.audit,
             run_in_executor=asyncio.to_thread,
+            limit=ResourceLimit(),
             timeout_ms=60_000,
             failure_delay_ms=0,
         )
@@ -73,13 +74,15 @@ class Server:
 class Client:
     """A TLS client whose ciphertext the test can split, delay or replace."""
 
-    def __init__(self, server: Server, version: str = "TLSv1.3", keylog: Path | None = None) -> None:
+    def __init__(
+        self, server: Server, version: str = "TLSv1.3", keylog: Path | None = None, host: str = "127.0.0.1"
+    ) -> None:
         self.socket, server_socket = socket.socketpair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
         server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 20_000)
-        transport = server.acceptor.create_transport(server_socket, server.resources.request_memory)
-        self.connection = Connection(server.resources, transport, LISTENER, "127.0.0.1", 1)
+        transport = server.acceptor.create_transport(server_socket, server.resources.request_memory, host)
+        self.connection = Connection(server.resources, transport, LISTENER, host, 1)
         transport.start_handshake(self.connection, server.tasks)
         self.connection.start()
         context = create_client_context(CLIENT_CONFIG | {"ssl.protocol": version})
@@ -144,7 +147,7 @@ async def server() -> AsyncIterator[Server]:
         client.connection.close()
         client.socket.close()
     await server.tasks.close()
-    assert not server.failures and not server.acceptor.handshakes
+    assert not server.failures and not server.acceptor.handshakes.tenants
     assert server.requests.used == server.responses.used == 0
 
 
@@ -169,7 +172,7 @@ async def test_frames_of_any_size_survive_any_record_boundaries(
     server: Server, max_record_bytes: int, is_restricted: bool
 ) -> None:
     if is_restricted:  # each read then takes less than a record
-        server.resources.request_memory.add_buffered(server.requests.maximum)
+        server.resources.request_memory.add_buffered(server.requests.maximum, "other")
     rng = random.Random(1)
     sizes = [rng.choice((0, 10, 5_000, 16_380, 140_000, 600_000)) for _ in range(30)]
     stream = b"".join(frame(b"-" + rng.randbytes(size)) for size in sizes)
@@ -181,7 +184,7 @@ async def test_frames_of_any_size_survive_any_record_boundaries(
     _, received = await asyncio.gather(client.send(*records), client.receive(len(stream)))
     assert received == stream
     if is_restricted:
-        server.resources.request_memory.add_buffered(-server.requests.maximum)
+        server.resources.request_memory.add_buffered(-server.requests.maximum, "other")
 
 
 async def test_a_request_in_the_last_record_of_a_large_frame_needs_no_more_input(server: Server) -> None:
@@ -291,7 +294,8 @@ async def test_a_malformed_handshake_is_not_a_failure_of_the_executor(server: Se
 
 async def queue_hello(server: Server) -> Client:
     """Return a client whose hello the broker has received, but cannot process yet."""
-    server.acceptor.first_steps = asyncio.Semaphore(0)
+    server.acceptor.first_steps.limit.resize(1)
+    await server.acceptor.first_steps.acquire("other")
     client = Client(server)
     with suppress(ssl.SSLWantReadError):
         client.ssl.do_handshake()
@@ -307,27 +311,28 @@ async def test_time_in_the_handshake_queue_does_not_count(server: Server, monkey
     await asyncio.sleep(0)  # starts the deadline of the silent client
     monkeypatch.setattr(loop, "time", lambda: get_time() + 61)
     await wait_until(lambda: silent.connection.closed)
-    server.acceptor.first_steps.release()
+    server.acceptor.first_steps.release("other")
     await (await queued.handshake()).echo()
 
 
 async def test_nothing_is_signed_for_a_client_that_has_left_the_queue(server: Server) -> None:
     client = await queue_hello(server)
     client.socket.shutdown(socket.SHUT_WR)
-    server.acceptor.first_steps.release()
+    server.acceptor.first_steps.release("other")
     await wait_until(lambda: client.connection.closed)
     assert client.socket.recv(1) == b""
 
 
-async def test_too_many_handshakes_abort_the_oldest(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls_transport, "MAX_HANDSHAKES", 2)
+async def test_too_many_handshakes_abort_the_oldest_of_the_heaviest_address(server: Server) -> None:
+    server.acceptor.handshakes.limit.resize(3)
+    neighbour = Client(server, host="127.0.0.2")
     established = await Client(server).handshake()
     await established.echo()
     silent, oldest, *others = (Client(server) for _ in range(4))
-    for client in (oldest, *others):
+    for client in (neighbour, oldest, *others):
         await client.send_hello()
     await wait_until(lambda: oldest.connection.closed)
-    for client in (established, *others, silent):
+    for client in (established, neighbour, *others, silent):
         await (await client.handshake()).echo()
 
 

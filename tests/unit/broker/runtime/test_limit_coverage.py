@@ -7,6 +7,7 @@ from tests.support.broker import ROOT
 from tests.support.tenant_attacks.registry import Evidence, load_areas
 
 WITHOUT_ATTACK = {
+    "tls.handshakes": "needs over 1,000 TLS connections; test_tls_transport.py exhausts a smaller limit",
     "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
 }
 WITHOUT_USAGE = {
@@ -20,6 +21,9 @@ OUTSIDE_THE_TABLE = {
     "network/memory.py:_ordinary": "a part of queued.max.request.bytes, which reports the usage and hits",
     "network/memory.py:_oversized": "a part of queued.max.request.bytes, which reports the usage and hits",
     "network/prefetch.py:lambda": THREADS,
+    "api/fetch/list_offsets.py:_search_slots": THREADS,
+    "network/tls_transport.py:first_steps": THREADS,
+    "network/tls_transport.py:steps": THREADS,
     "runtime/executors.py:_cpu_slots": THREADS,
     "runtime/executors.py:_serial_slots": THREADS,
     "background/moves/manager.py:_swap_slots": BACKGROUND,

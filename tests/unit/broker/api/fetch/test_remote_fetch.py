@@ -459,7 +459,7 @@ async def test_a_discarded_file_is_deleted_but_its_regions_stay_readable(
 
 
 async def test_the_cache_keeps_few_files_open(tiered: TieredHost, consumer: Consumer) -> None:
-    tiered.pinned_files.maximum = 2 * cache.PINNED_FILES_DIVISOR
+    tiered.pinned_files.resize(2 * cache.PINNED_FILES_DIVISOR)
     fill(tiered, tiered.create("t"), size=8)
     await consume(consumer, 17)
     await tiered.settle()
