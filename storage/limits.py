@@ -130,6 +130,10 @@ class ResourceLimit:
         """Return the error message for a tenant's rejected request."""
         return f"Tenant '{tenant[:200]}' has used its share of the broker's limit {self}"
 
+    def eviction_order(self, tenant: str) -> tuple[int, int]:
+        """Return a key that sorts the heaviest tenant first. Rounding can leave different tenants the same amount."""
+        return self.available(tenant), -self.used_by_tenant.get(tenant, 0)
+
     def find_heaviest_tenant(self) -> str:
         """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
         used = self.used_by_tenant  # decides if rounding makes tenants equal

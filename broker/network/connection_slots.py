@@ -66,7 +66,7 @@ class ConnectionSlots:
             threshold = max(protected_count, limit.used_by_tenant.get(host, 0) + 1)
             heavy = [key for key, count in established.items() if count > threshold and key[0] != exempt_listener]
             if heavy:
-                return next(reversed(self._established[min(heavy, key=lambda key: limit.available(key[1]))]))
+                return next(reversed(self._established[min(heavy, key=lambda key: limit.eviction_order(key[1]))]))
         largest = max(pending, key=pending.__getitem__, default=None)
         if largest is None or pending[largest] <= sum(pending.get((name, host), 0) for name in listeners) + 1:
             return None

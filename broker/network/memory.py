@@ -79,7 +79,7 @@ class Holders(Generic[K]):
 
     def find_heaviest_tenant(self) -> str:
         """Return the heaviest of the tenants that have a holder. There must be one."""
-        return min(self.by_tenant, key=self.limit.available)
+        return min(self.by_tenant, key=self.limit.eviction_order)
 
     def evict(self, tenant: str) -> K:
         """Remove and return a tenant's least recently updated holder, and record a hit."""
@@ -296,7 +296,7 @@ class ResponseMemory:
         limit.add(size, tenant)
         while limit.used > limit.maximum and holders.tenants:
             heaviest = holders.find_heaviest_tenant()
-            if limit.available(tenant) < limit.available(heaviest) and limit.used - size <= limit.maximum:
+            if limit.used - size <= limit.maximum and min([heaviest, tenant], key=limit.eviction_order) != heaviest:
                 break
             holders.evict(heaviest).close()
         limit.add(-size, tenant)
