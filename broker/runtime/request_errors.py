@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from odradek.broker.runtime.names import is_long_name, shorten_name
 from odradek.protocol.errors import ErrorCode
 
 MAX_ENTRIES = 500
 MAX_ENTRIES_PER_HOST = 200
 """One host cannot displace the errors of all others."""
-MAX_TEXT_LENGTH = 255
-"""Longer text is cut and marked with an ellipsis, which makes it one character longer than this."""
 RETENTION_MS = 15 * 60_000
 
 ROUTINE_ERRORS = frozenset(
@@ -65,8 +64,8 @@ class RequestErrorLog:
         """Count one occurrence of `error`, in constant time."""
         if error.error in ROUTINE_ERRORS:
             return
-        if any(type(field) is str and len(field) > MAX_TEXT_LENGTH for field in error):
-            error = RequestError._make(_shorten(field) if isinstance(field, str) else field for field in error)
+        if any(type(field) is str and is_long_name(field) for field in error):
+            error = RequestError._make(shorten_name(field) if isinstance(field, str) else field for field in error)
         now_ms = self._now_ms()
         previous = self._remove(error) if error in self._entries else Occurrences(0, now_ms)
         total = previous.total if now_ms - previous.last_ms < RETENTION_MS else 0
@@ -89,7 +88,3 @@ class RequestErrorLog:
         if not of_host:
             del self._by_host[error.host]
         return self._entries.pop(error)
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= MAX_TEXT_LENGTH else text[:MAX_TEXT_LENGTH] + "…"

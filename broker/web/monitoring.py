@@ -50,6 +50,7 @@ class MonitoringServer:
             run_in_executor,
             components.clock.monotonic_ns,
             components.stats.scrapes,
+            components.stats.limits.response_size,
         )
         limits = components.stats.limits
         self.routes = metrics_and_health_routes(

@@ -22,6 +22,7 @@ from odradek.broker.runtime.instruments import ScrapeStats
 from odradek.broker.runtime.slicing import SCAN_SLICE_NS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import MetricsConfig
+from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat
@@ -50,6 +51,7 @@ class MetricsEndpoint:
         run_in_executor: Runs a blocking call off the event loop.
         monotonic_ns: Monotonic clock for time slicing.
         stats: Records each scrape's duration and the event loop time that it used.
+        size_limit: The maximum size of a response before compression. None means no limit.
     """
 
     def __init__(
@@ -59,7 +61,10 @@ class MetricsEndpoint:
         run_in_executor: RunInExecutor,
         monotonic_ns: Callable[[], int],
         stats: ScrapeStats,
+        size_limit: ResourceLimit | None = None,
     ) -> None:
+        self._size_limit = size_limit
+        self._render_lock = asyncio.Lock()  # the buffers of scrapes in different formats must not add up
         self._sources = tuple(sources)
         self._get_config = get_config
         self._run_in_executor = run_in_executor
@@ -98,11 +103,16 @@ class MetricsEndpoint:
 
     async def _scrape(self, exposition_format: ExpositionFormat, is_gzip: bool) -> ScrapeResult:
         started_ns = self._monotonic_ns()
-        blocks = await self._encode_in_time_slices(
-            render_exposition(self._sources, self._get_config(), is_openmetrics=exposition_format.is_openmetrics)
-        )
-        blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
-        body = await self._run_in_executor(lambda: gzip_compress(blocks)) if is_gzip else b"".join(blocks)
+        async with self._render_lock:
+            chunks = render_exposition(
+                self._sources,
+                self._get_config(),
+                is_openmetrics=exposition_format.is_openmetrics,
+                size_limit=self._size_limit,
+            )
+            blocks = await self._encode_in_time_slices(chunks)
+            blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
+            body = await self._run_in_executor(lambda: gzip_compress(blocks) if is_gzip else b"".join(blocks))
         self._stats.duration_seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
         return ScrapeResult(exposition_format.content_type, body, is_gzip)
 

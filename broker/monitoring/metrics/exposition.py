@@ -8,27 +8,43 @@ small chunks so that the caller can yield to the event loop between them.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import cache
 from itertools import chain
 from typing import Any
 
 from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource, MetricType, Rows, Summary
 from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.names import shorten_name
 from odradek.config.views import MetricsConfig
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
-MAX_LABEL_LENGTH = 256
-"""Longer values, such as ids chosen by clients, are truncated. A hash keeps their series distinct."""
 LINES_PER_CHUNK = 64
 """Rendering this many lines takes about 0.1 ms."""
 _DISTRIBUTIONS = (MetricType.HISTOGRAM, MetricType.SUMMARY)
 
 
-def render_exposition(sources: Iterable[MetricSource], config: MetricsConfig, *, is_openmetrics: bool) -> Iterator[str]:
-    """Yield the enabled metrics as text chunks, some of them empty. Omits the OpenMetrics EOF marker."""
+def render_exposition(
+    sources: Iterable[MetricSource],
+    config: MetricsConfig,
+    *,
+    is_openmetrics: bool,
+    size_limit: ResourceLimit | None = None,
+) -> Iterator[str]:
+    """Yield the enabled metrics as text chunks, some of them empty. Omits the OpenMetrics EOF marker.
+
+    A table ends early once it has used 90 % of what the previous ones have left of `size_limit`, so that the
+    following tables are still exported.
+    """
+    size_limit = size_limit or ResourceLimit()
+    remaining = size_limit.maximum
     for source in sources:
         if metrics := [metric for metric in source.metrics if metric.is_enabled(config)]:
-            yield from _render_table(metrics, source.rows(), is_openmetrics)
+            max_length = remaining * 9 // 10
+            length = yield from _render_table(metrics, source.rows(), is_openmetrics, max_length)
+            remaining -= length
+            if length > max_length:
+                size_limit.record_hit(UNKNOWN_TENANT)
 
 
 def format_value(value: float) -> str:
@@ -63,34 +79,37 @@ class _EscapeCache(dict[str, str]):
     """Caches escaped label values, most of which repeat."""
 
     def __missing__(self, value: str) -> str:
-        text = value
-        if len(value) > MAX_LABEL_LENGTH:
-            from hashlib import sha256  # imported lazily: it loads OpenSSL
-
-            text = f"{value[:MAX_LABEL_LENGTH]}...{sha256(value.encode(errors='replace')).hexdigest()[:16]}"
-        escaped = self[value] = text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
+        escaped = self[value] = shorten_name(value).replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
         return escaped
 
 
-def _render_table(metrics: list[Metric], rows: Rows[Any], is_openmetrics: bool) -> Iterator[str]:
-    """Read the rows once and render each metric as one contiguous block, as both formats require."""
+def _render_table(
+    metrics: list[Metric], rows: Rows[Any], is_openmetrics: bool, max_length: int
+) -> Generator[str, None, int]:
+    """Read the rows once, render each metric as one contiguous block as the formats require, and return the length."""
     template, escape_cache = _label_template(metrics[0].labels), _EscapeCache()
     columns: list[tuple[Metric, list[str]]] = [(metric, []) for metric in metrics]
     has_distributions = any(metric.kind in _DISTRIBUTIONS for metric in metrics)
     rows_per_chunk = 1 if has_distributions else max(1, LINES_PER_CHUNK // len(metrics))
     labeled_items: list[tuple[str, Any]] = []
+    length = 0
     for row in chain(rows, [None]):
         if row is not None:
             labeled_items.append((_format_labels(template, row[0], escape_cache), row[1]))
         if row is None or len(labeled_items) == rows_per_chunk:
             for metric, lines in columns if labeled_items else ():
-                lines += _render_lines(metric, labeled_items)
+                lines += (added := _render_lines(metric, labeled_items))
+                length += sum(map(len, added))
+            if length > max_length:
+                break
             labeled_items.clear()
             yield ""
     for metric, lines in columns:
         yield _render_header(metric, is_openmetrics)
         for start in range(0, len(lines), 10 * LINES_PER_CHUNK):
             yield "".join(lines[start : start + 10 * LINES_PER_CHUNK])
+        lines.clear()
+    return length
 
 
 def _render_lines(metric: Metric, labeled_items: list[tuple[str, Any]]) -> list[str]:

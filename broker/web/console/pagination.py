@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.model import GroupRow, TopicRow
 from odradek.broker.web.server import HttpError
 
@@ -101,7 +102,7 @@ def parse_list_query(query_string: str, sort_keys: Mapping[str, SortKey]) -> Lis
 
 def encode_path_segment(name: str) -> str:
     """Percent-encode a topic name or group id. Browsers resolve "." and "..", even if encoded, so these get a ";"."""
-    return f"{name};" if name in (".", "..") else quote(name, safe="")
+    return f"{name};" if name in (".", "..") else quote(shorten_name(name), safe="")
 
 
 def decode_path_segment(segment: str) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
@@ -19,16 +19,23 @@ from operator import attrgetter
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError
+from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, MAX_RESPONSE_BYTES, ForwardingError
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.runtime.names import FinalName, is_long_name, looks_shortened
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.console.readers.diagnosis import read_issues
-from odradek.broker.web.console.readers.groups import read_group, read_groups, read_record_timestamps
+from odradek.broker.web.console.readers.groups import (
+    find_long_group_id,
+    read_group,
+    read_groups,
+    read_record_timestamps,
+)
 from odradek.broker.web.console.readers.request_errors import read_request_errors
 from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
 from odradek.broker.web.console.readers.retention import read_retention
+from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpUser
 
 T = TypeVar("T")
@@ -38,6 +45,7 @@ Reader = Callable[..., Awaitable[T]]
 READERS: dict[str, Reader[Any]] = {
     reader.__name__: reader
     for reader in (
+        find_long_group_id,
         read_group,
         read_groups,
         read_hosted_topics,
@@ -49,7 +57,11 @@ READERS: dict[str, Reader[Any]] = {
         read_topic,
     )
 }
-MAX_CALL_BYTES = 65_536
+MAX_CALL_BYTES = 200_000
+"""Enough for the longest group id, even if each character is escaped."""
+ROWS_PER_CHUNK = 200
+_TRUNCATED_MARK = b"\n"
+"""Ends a reply whose names are shortened. Earlier releases send them in full."""
 TIMEOUT_S = 3.0
 """A page that asks all brokers is shown without those that take longer."""
 _FIRST_VERSION = "0.1.0"
@@ -106,6 +118,22 @@ async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -
     return results, [node_id for node_id in peer_ids if node_id not in results]
 
 
+async def resolve_group(page: PageContext) -> PageContext:
+    """Return `page` with the full group id, if its path has a shortened one.
+
+    Raises:
+        HttpError: No group has that shortened id (404), or a broker that may have it is unavailable (503).
+    """
+    if not looks_shortened(page.name):
+        return page
+    results, silent_ids = await read_from_all(page, find_long_group_id, page.name)
+    if parts := next(filter(None, results.values()), None):
+        return page._replace(name="".join(parts))
+    if silent_ids:
+        raise HttpError(UNAVAILABLE, f"broker {silent_ids[0]} is not available")
+    raise HttpError("404 Not Found", "group not found")
+
+
 async def serve_read(components: MonitoredComponents, call: bytes, principal: str, host: str) -> bytes:
     """Run the reader that another broker has called, and return the reply for `decode_reply`."""
     user = HttpUser(principal, host, None if components.security is None else components.security.authorizer)
@@ -114,9 +142,31 @@ async def serve_read(components: MonitoredComponents, call: bytes, principal: st
         reply = ["", await reader(components, user, *args)]
     except HttpError as error:
         reply = [error.status, str(error)]
-    return await components.executors.run_io(
-        HTTP_EXECUTOR, lambda: json.dumps(reply, default=attrgetter("value")).encode()
-    )
+    return await components.executors.run_io(HTTP_EXECUTOR, partial(_encode_reply, reply))
+
+
+def _encode_reply(reply: list[Any]) -> bytes:
+    """Encode a status and a value. Stop as soon as the result is too large, and return an error instead."""
+    chunks, size_bytes = [], 0
+    for chunk in _iterate_json(truncate_view(reply)):
+        chunks.append(chunk.encode())
+        size_bytes += len(chunk)
+        if size_bytes >= MAX_RESPONSE_BYTES:
+            return _encode_reply([UNAVAILABLE, "the page has too much data to send to another broker"])
+    return b"".join((*chunks, _TRUNCATED_MARK))
+
+
+def _iterate_json(value: Any) -> Iterator[str]:
+    """Encode long lists in chunks, because `json.dumps` holds the GIL and would block the event loop."""
+    encode = partial(json.dumps, default=attrgetter("value"))
+    if not value or not isinstance(value, (tuple, list)):
+        yield encode(value)
+        return
+    step = ROWS_PER_CHUNK if len(value) > ROWS_PER_CHUNK else 1
+    for start in range(0, len(value), step):
+        yield "," if start else "["
+        yield from _iterate_json(value[start]) if step == 1 else [encode(value[start : start + step])[1:-1]]
+    yield "]"
 
 
 def _parse_call(call: bytes) -> tuple[Reader[Any], list[object]]:
@@ -159,11 +209,18 @@ def _has_type(value: object, hint: Any) -> bool:
 
 def decode_reply(reader: Reader[T], reply: bytes) -> T:
     """Rebuild the result of `reader` from the reply of `serve_read`, or raise the HttpError that it contains."""
-    status, value = json.loads(reply)
+    status, value = json.loads(reply, parse_int=_parse_int)
     if status:
         raise HttpError(status, value)
     result: T = _decode(get_type_hints(reader)["return"], value)
+    if reply.endswith(_TRUNCATED_MARK):
+        result = truncate_view(result, shorten=lambda name: FinalName(name) if is_long_name(name) else name)
     return result
+
+
+def _parse_int(text: str) -> int:
+    """Unlike `int` itself, let `json.loads` hand the GIL to the event loop."""
+    return int(text)
 
 
 def _decode(hint: Any, value: Any) -> Any:

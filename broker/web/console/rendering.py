@@ -5,6 +5,7 @@ from __future__ import annotations
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from odradek.broker.web.console import charts, formatting, pagination
+from odradek.broker.web.console.truncation import truncate_view
 
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -19,7 +20,7 @@ MIN_SAMPLE_SLOTS = 24
 
 def render(template: str, **variables: object) -> str:
     """Render a template. Call this in an executor: each template is read and compiled on first use."""
-    return ENVIRONMENT.get_template(template).render(variables)
+    return ENVIRONMENT.get_template(template).render(truncate_view(variables))
 
 
 def add_path_prefix(html: str, prefix: str) -> str:

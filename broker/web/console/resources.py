@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
+from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.settings import describe_settings
@@ -23,6 +24,7 @@ from odradek.broker.web.console.pagination import (
     BAD_REQUEST,
     GROUP_SORT_KEYS,
     KEEP_ORDER,
+    ROWS_PER_PAGE,
     TOPIC_SORT_KEYS,
     ListQuery,
     ResultPage,
@@ -30,8 +32,9 @@ from odradek.broker.web.console.pagination import (
     parse_list_query,
     parse_params,
     sorted_range,
+    top_groups,
 )
-from odradek.broker.web.console.peers import read_from, read_from_all
+from odradek.broker.web.console.peers import read_from, read_from_all, resolve_group
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
@@ -44,6 +47,7 @@ from odradek.broker.web.console.readers.health import read_broker_summary
 from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.rendering import render
+from odradek.broker.web.console.serialization import select_page
 from odradek.broker.web.server import HttpError
 
 NOT_FOUND = "404 Not Found"
@@ -130,7 +134,7 @@ async def show_groups(page: PageContext) -> PageRenderers:
 
 def _merge_groups(lists: Iterable[Iterable[GroupRow]]) -> tuple[GroupRow, ...]:
     """Concatenate the lists. While its coordinator moves, a group can be in two of them."""
-    return tuple({row.group_id: row for rows in lists for row in rows}.values())
+    return tuple({shorten_name(row.group_id): row for rows in lists for row in rows}.values())
 
 
 async def show_topic(page: PageContext) -> PageRenderers:
@@ -158,12 +162,19 @@ async def show_topic(page: PageContext) -> PageRenderers:
             missing_brokers=tuple(missing_brokers),
         )
 
+    def paginate_partitions(detail: TopicDetail) -> ResultPage[PartitionRow]:
+        return paginate(detail.partitions, query, KEEP_ORDER, lambda row: str(row.partition))
+
     def render_html() -> str:
         detail = build_detail()
-        partitions = paginate(detail.partitions, query, KEEP_ORDER, lambda row: str(row.partition))
-        return render("topic.html", page=partitions, **detail._asdict())
+        return render("topic.html", page=paginate_partitions(detail), **detail._asdict())
 
-    return PageRenderers(render_html, build_detail)
+    def build_json() -> dict[str, object]:
+        detail = build_detail()
+        shown = detail._replace(groups=top_groups(detail.groups, ROWS_PER_PAGE))
+        return select_page(shown, "partitions", paginate_partitions(detail))
+
+    return PageRenderers(render_html, build_json)
 
 
 def _check_topic(page: PageContext) -> None:
@@ -226,6 +237,7 @@ def _parse_number(params: dict[str, str], name: str) -> int | None:
 
 async def show_group(page: PageContext) -> PageRenderers:
     """Show a group's lag, members and offsets, as its coordinator reports them."""
+    page = await resolve_group(page)
     query, detail = parse_list_query(page.request.query, KEEP_ORDER), None
     if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
         detail = await read_from(page, find_coordinator(page.components, page.name), read_group, page.name)
@@ -240,7 +252,7 @@ async def show_group(page: PageContext) -> PageRenderers:
             has_actions=page.user.has_data_access,
             **shown._asdict(),
         ),
-        lambda: shown,
+        lambda: select_page(shown, "offsets", _paginate_offsets(offsets, query)),
     )
 
 

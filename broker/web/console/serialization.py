@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 from odradek.broker.web.console.model import BrokerHealth, Overview
-from odradek.broker.web.console.pagination import ROWS_PER_PAGE, top_groups, top_topics
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE, ResultPage, top_groups, top_topics
+from odradek.broker.web.console.truncation import truncate_view
 
 
 def truncate_overview(overview: Overview) -> Overview:
@@ -23,15 +24,22 @@ def truncate_overview(overview: Overview) -> Overview:
     )
 
 
+def select_page(detail: NamedTuple, field: str, page: ResultPage[Any]) -> dict[str, Any]:
+    """Return the fields of `detail` with one `page` of the list in `field`, its number and the number of pages."""
+    return {**detail._asdict(), field: page.rows, "page": page.query.page, "page_count": page.page_count}
+
+
 def encode_json(value: Any) -> bytes:
     """Serialize a model value as UTF-8 JSON."""
-    return json.dumps(_to_json_value(value), ensure_ascii=False, indent=1).encode() + b"\n"
+    return json.dumps(_to_json_value(truncate_view(value)), ensure_ascii=False, indent=1).encode() + b"\n"
 
 
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, BrokerHealth):
         listed = value._replace(issues=value.issues[:ROWS_PER_PAGE])
         return {"is_ready": value.is_ready, "level": value.level.value, **_to_json_object(listed)}
+    if isinstance(value, dict):
+        return {name: _to_json_value(field) for name, field in value.items()}
     if isinstance(value, tuple):
         return _to_json_object(value) if hasattr(value, "_asdict") else [_to_json_value(item) for item in value]
     return value.value if isinstance(value, Enum) else value

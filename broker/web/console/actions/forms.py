@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.metadata.image import TopicImage
+from odradek.broker.runtime.names import shorten_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -180,7 +181,8 @@ def find_denial(page: PageContext, permission: Permission, name: str) -> str:
     if page.user.is_authorized(permission, name):
         return ""
     operation, resource_type = AclOperation(permission.operation).name, ResourceType(permission.resource_type).name
-    return f"{page.user.principal} needs the {operation} permission on the {resource_type.lower()} {name} for this."
+    resource = f"{resource_type.lower()} {shorten_name(name)}"
+    return f"{page.user.principal} needs the {operation} permission on the {resource} for this."
 
 
 def require_topic(page: PageContext) -> TopicImage:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
+from heapq import nsmallest
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -34,8 +35,9 @@ from odradek.broker.web.console.actions.forms import (
 )
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.peers import read_from, resolve_group
+from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE, read_group
 from odradek.broker.web.server import HttpError, HttpResponse
-from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.list_offsets import (
     LATEST,
 )
@@ -49,6 +51,7 @@ STRATEGIES = {
 }
 MAX_PARTITIONS = 10_000
 """Keeps the hidden field within the size limit of a form."""
+MAX_TOPIC_CHOICES = 2_000
 _STALE_NOTE = "more than in the preview"
 _MAX_LOGGED_OFFSETS = 10
 
@@ -76,6 +79,7 @@ class OffsetChange(NamedTuple):
 
 async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /groups/ID/reset-offsets."""
+    page = await resolve_group(page)
     if not page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
         raise HttpError("404 Not Found", "group not found")
     form, group = await read_form(page), await _describe_group(page)
@@ -92,14 +96,14 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
             preview_error = error.with_traceback(None)
         except HttpError as error:
             preview_error = FormError(f"The offsets could not be looked up: {error}.")
-    topics = sorted({tp.topic for tp in group.offsets} | {form["topic"]})
+    topics = await page.run_in_executor(lambda: nsmallest(MAX_TOPIC_CHOICES, {tp.topic for tp in group.offsets}))
     return await handle_form(
         page,
         form,
         partial(_apply, page, form, group, changes),
         "reset_offsets.html",
         group=group,
-        topics={"": "All topics of the group"} | {name: name for name in topics if name},
+        topics={"": "All topics of the group"} | {name: name for name in (*topics, form["topic"]) if name},
         strategies=STRATEGIES,
         changes=changes,
         error=preview_error,
@@ -110,13 +114,9 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
 async def _describe_group(page: PageContext) -> Group:
     node_id = await page.client.find_coordinator(page.name)
     send = partial(page.client.request, node_id=node_id)
-    listing = await send(ListGroupsRequest())  # the one API that covers all group types
-    listed = next((each for each in listing.groups if each.group_id == page.name), None)
-    if listed is None:
-        if listing.error_code:
-            raise HttpError(UNAVAILABLE, describe_error(listing.error_code))
+    if (detail := await read_from(page, node_id, read_group, page.name)) is None:
         raise HttpError("404 Not Found", "group not found")
-    is_share = listed.group_type.lower() == "share"
+    is_share = detail.group.group_type == SHARE_GROUP_TYPE
     if is_share:
         response = await send(requests.build_describe_share_offsets(page.name))
     else:
@@ -125,7 +125,7 @@ async def _describe_group(page: PageContext) -> Group:
     if result.error_code:
         raise HttpError(UNAVAILABLE, describe_error(result.error_code, getattr(result, "error_message", None)))
     offsets = await page.run_in_executor(partial(_parse_offsets, result, is_share))
-    return Group(node_id, is_share, listed.group_state, offsets)
+    return Group(node_id, is_share, detail.group.state, offsets)
 
 
 def _parse_offsets(result: Any, is_share: bool) -> dict[TopicPartition, int | None]:

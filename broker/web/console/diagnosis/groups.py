@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.rebalance_log import MAX_REBALANCES_PER_GROUP, Rebalance
+from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.formatting import format_duration, format_partitions, pluralize
@@ -125,7 +126,8 @@ def check_consumption(consumption: Consumption) -> Finding | None:
     if lost := [each for each in partitions if each.offset < each.log_start_offset]:
         return consumption.report(
             Problem.GROUP_LOSES_RECORDS,
-            f"Group {group_id} has missed {pluralize(sum(p.log_start_offset - p.offset for p in lost), 'record')} "
+            f"Group {shorten_name(group_id)} has missed "
+            f"{pluralize(sum(p.log_start_offset - p.offset for p in lost), 'record')} "
             f"in {format_partitions(consumption.topic, [each.partition for each in lost])}: its offset "
             f"{lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}",
         )
@@ -136,7 +138,7 @@ def check_consumption(consumption: Consumption) -> Finding | None:
         return _explain_stuck(consumption, stuck)
     if max(each.stalled_ms for each in stuck) < ABANDONED_MS:
         return None
-    message = f"Group {group_id} is not consuming {consumption.topic}: {_describe_lag(partitions)}"
+    message = f"Group {shorten_name(group_id)} is not consuming {consumption.topic}: {_describe_lag(partitions)}"
     if (error := consumption.error) is not None:
         return consumption.report(Problem.GROUP_ABANDONED, message, *_explain_error(error))
     return consumption.report(Problem.GROUP_ABANDONED, message)
@@ -153,7 +155,8 @@ def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: Repeate
     """
     if waiting_ms >= STUCK_MS and not group_id.startswith(CONSOLE_CONSUMER_PREFIX):
         message = (
-            f"Group {group_id} has never committed an offset, although it has had members and records in {topic} "
+            f"Group {shorten_name(group_id)} has never committed an offset, "
+            f"although it has had members and records in {topic} "
             f"for {format_duration(waiting_ms / 1000)}"
         )
         cause, next_step = ("", "") if error is None else _explain_error(error)
@@ -182,7 +185,7 @@ def _check_speed(consumption: Consumption) -> Finding | None:
         is_slow = seconds > (GROWING_SECONDS if is_growing else BEHIND_SECONDS)
     if not is_slow or not partitions:
         return None
-    subject, lag = f"Group {consumption.group_id}", _describe_lag(partitions)
+    subject, lag = f"Group {shorten_name(consumption.group_id)}", _describe_lag(partitions)
     if is_growing:
         message = f"{subject} is falling behind in {consumption.topic}: {lag}"
         stalled = max(partitions, key=lambda each: each.stalled_ms)
@@ -206,7 +209,7 @@ def _explain_stuck(consumption: Consumption, stuck: Sequence[PartitionLag]) -> F
     first = stuck[0]
     names = format_partitions(consumption.topic, [each.partition for each in stuck])
     message = (
-        f"Group {consumption.group_id} has been stuck in {names}"
+        f"Group {shorten_name(consumption.group_id)} has been stuck in {names}"
         f" for {format_duration(first.stalled_ms / 1000)}: {_describe_lag(stuck)}"
     )
     finding = consumption.report(Problem.GROUP_STUCK, message, *_find_cause(consumption, first))
@@ -298,7 +301,8 @@ def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int
         next_step = "Check whether the application keeps calling subscribe(), or keeps creating topics that it matches."
     yield Finding(
         Problem.REBALANCE_LOOP,
-        f"Group {group_id} has rebalanced {'at least ' * (len(recent) == MAX_REBALANCES_PER_GROUP)}{len(recent)} "
+        f"Group {shorten_name(group_id)} has rebalanced "
+        f"{'at least ' * (len(recent) == MAX_REBALANCES_PER_GROUP)}{len(recent)} "
         "times in 10 minutes",
         group_id=group_id,
         detail=f"the client's reason was “{text}”." if (text := causes[-1].client_reason) else "",

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.runtime.names import is_long_name
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.formatting import format_duration, format_partitions
 from odradek.storage.types import TopicPartition
@@ -63,5 +64,7 @@ def check_long_running(transactions: Mapping[str, TransactionMetadata], now_ms: 
                 f"and times out in {remaining}",
                 topic=topic,
                 transactional_id=transactional_id,
-                command=f"{_TOOL} forceTerminateTransaction --transactionalId={shlex.quote(transactional_id)}",
+                command=f"{_TOOL} forceTerminateTransaction --transactionalId={shlex.quote(transactional_id)}"
+                if not is_long_name(transactional_id)
+                else "",  # a truncated command would name another id,
             )

@@ -19,9 +19,11 @@ from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
+from odradek.broker.runtime.names import MAX_NAME_BYTES, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
+from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ProtocolError
 
@@ -134,6 +136,20 @@ def find_coordinator(components: MonitoredComponents, group_id: str) -> int:
         topic = coordinators.image.topics_by_name.get(coordinators.groups.TOPIC)
         leader = NO_LEADER if topic is None else topic.partitions[coordinators.groups.partition_for(group_id)].leader
     return components.config.node_id if leader == NO_LEADER else leader
+
+
+async def find_long_group_id(components: MonitoredComponents, user: HttpUser, shortened_id: str) -> list[str]:
+    """Find the group in `components` that has a `shortened_id` and that `user` may describe.
+
+    Returns:
+        Its id in parts that are too short to be truncated, or an empty list.
+    """
+    coordinators, prefix = components.get_coordinators(), shortened_id[: MAX_NAME_BYTES // 4]
+    shards = () if coordinators is None else coordinators.groups.shards()
+    async for each in sliced(group.group_id for shard in shards for group in list(shard.all_groups())):
+        if user.is_authorized(GROUP_DESCRIBE, each) and each.startswith(prefix) and shorten_name(each) == shortened_id:
+            return [each[start : start + MAX_TEXT_LENGTH] for start in range(0, len(each), MAX_TEXT_LENGTH)]
+    return []
 
 
 async def read_group(components: MonitoredComponents, user: HttpUser, group_id: str) -> GroupDetail | None:
@@ -272,7 +288,9 @@ def read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: Met
 
 def _format_assignment(assigned: Assignment) -> tuple[str, ...]:
     omitted_count = len(assigned) - MAX_SHOWN_TOPICS
-    displayed = [f"{topic}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]]
+    displayed = [
+        f"{shorten_name(topic)}: {_format_partitions(indexes)}" for topic, indexes in assigned[:MAX_SHOWN_TOPICS]
+    ]
     return (*displayed, f"and {omitted_count} more topics") if omitted_count > 0 else tuple(displayed)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.runtime.request_errors import MAX_TEXT_LENGTH
+from odradek.broker.runtime.names import is_long_name
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.server import HttpUser
@@ -78,6 +78,6 @@ def _is_visible(row: RequestErrorRow, user: HttpUser) -> bool:
     if not row.topic and not row.group_id:
         return row.principal == user.principal
     return all(  # the ACLs of a name that was cut are unknown
-        not name or (len(name) <= MAX_TEXT_LENGTH and user.is_authorized(permission, name))
+        not name or (not is_long_name(name) and user.is_authorized(permission, name))
         for permission, name in ((TOPIC_DESCRIBE, row.topic), (GROUP_DESCRIBE, row.group_id))
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from odradek.broker.runtime import request_errors
+from odradek.broker.runtime.names import looks_shortened
 from odradek.broker.runtime.request_errors import RETENTION_MS, RequestError, RequestErrorLog
 from odradek.protocol.errors import ErrorCode
 
@@ -28,7 +29,7 @@ def test_entries_and_text_are_bounded_and_one_host_cannot_displace_others() -> N
         log.add(ERROR._replace(host="10.0.0.2", client_id=str(index) * 1_000))
     errors = [error for error, _ in log.newest_first()]
     assert (errors[-1], len(errors)) == (ERROR, request_errors.MAX_ENTRIES_PER_HOST + 1)
-    assert len(errors[0].client_id) == request_errors.MAX_TEXT_LENGTH + 1
+    assert looks_shortened(errors[0].client_id)
     for index in range(1_000):
         log.add(ERROR._replace(host=str(index)))
     assert len(log.newest_first()) == request_errors.MAX_ENTRIES

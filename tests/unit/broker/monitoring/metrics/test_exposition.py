@@ -19,6 +19,7 @@ from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format
 from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
+from odradek.storage.limits import ResourceLimit
 from tests.support.metrics import MetricsHarness
 from tests.support.prometheus import build_registry
 
@@ -142,3 +143,11 @@ def test_values_keep_full_precision() -> None:
         "+Inf",
         "-Inf",
     ]
+
+
+def test_oversized_table_ends_early_and_the_next_one_is_exported() -> None:
+    large = MetricSource((GAUGE,), lambda: (((str(index), "y"), (1, 2)) for index in range(100_000)))
+    small, limit = MetricSource((OTHER_GAUGE,), lambda: [(("x", "y"), (1, 2))]), ResourceLimit(maximum=50_000)
+    text = "".join(render_exposition([large, small], MetricsConfig(), is_openmetrics=False, size_limit=limit))
+    assert len(text) <= limit.maximum and limit.hit_count == 1
+    assert [bool(family.samples) for family in parse_prometheus(text)] == [True, True]

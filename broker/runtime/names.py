@@ -1,0 +1,44 @@
+"""Shortens the names that clients choose, such as group ids of 32 KB, for the console and the metrics."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+MAX_NAME_BYTES = 256
+"""In UTF-8. Every valid topic name fits, and a shortened name fits into a URL."""
+_SEPARATOR = "..."
+_DIGEST_LENGTH = 32
+
+
+class FinalName(str):
+    """A name that `shorten_name` leaves unchanged, usually because it is already shortened."""
+
+    __slots__ = ()
+
+
+def is_long_name(name: str) -> bool:
+    """Return whether `name` exceeds MAX_NAME_BYTES, which every shortened name does too."""
+    return len(name) > MAX_NAME_BYTES or (not name.isascii() and len(name.encode(errors="replace")) > MAX_NAME_BYTES)
+
+
+def shorten_name(name: str) -> str:
+    """Return `name`, or its beginning and a hash if it is long.
+
+    Different names have different results. A name that imitates a shortened one is long, so it is shortened itself.
+    """
+    return _shorten(name) if is_long_name(name) and type(name) is not FinalName else name
+
+
+def looks_shortened(name: str) -> bool:
+    """Return whether `name` has the form in which `shorten_name` returns a long name."""
+    prefix, _, digest = name.rpartition(_SEPARATOR)
+    return is_long_name(name) and len(digest) == _DIGEST_LENGTH and not is_long_name(prefix)
+
+
+@lru_cache(maxsize=64)  # thousands of rows can repeat one name
+def _shorten(name: str) -> FinalName:
+    from hashlib import sha256  # imported lazily: it loads OpenSSL
+
+    data = name.encode(errors="surrogatepass")
+    prefix = data[:MAX_NAME_BYTES].decode(errors="replace").removesuffix("\ufffd")
+    return FinalName(prefix + _SEPARATOR + sha256(data).hexdigest()[:_DIGEST_LENGTH])
