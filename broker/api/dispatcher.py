@@ -118,7 +118,9 @@ def _check_response_size(size: int, limit: ResourceLimit, context: RequestContex
 def _record_unread_request(stats: BrokerStats, context: RequestContext, api_key: int, reason: str) -> None:
     """Record a request that closes its connection before the client id is known."""
     if stats.request_errors is not None:
-        stats.request_errors.add(RequestError(api_key, reason, "", "", "", context.client_host, context.principal))
+        stats.request_errors.add(
+            RequestError(api_key, reason, "", "", "", context.client_host, context.principal), context.tenant
+        )
 
 
 class _RouteEntry:
@@ -212,7 +214,8 @@ class _RouteEntry:
             log.add(
                 RequestError(
                     self.api_key, error, topic, group_id, context.client_id, context.client_host, context.principal
-                )
+                ),
+                context.tenant,
             )
 
     def record_failure(self, failure: Exception, context: RequestContext) -> CloseConnection:

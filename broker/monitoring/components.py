@@ -33,6 +33,7 @@ from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
@@ -45,6 +46,7 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, MetricsConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
+from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
@@ -53,6 +55,8 @@ if TYPE_CHECKING:
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
 
 HTTP_EXECUTOR = "http"
+MAX_CONSOLE_READERS = 8
+"""Limits the views that are being built, which do not count as response memory until their size is known."""
 LARGE_BROKER_SIZE = 2_000
 """In partitions plus committed offsets."""
 
@@ -155,7 +159,9 @@ class MonitoredComponents:
         self.recent_logs = RecentLogHandler()
         self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
-        self.request_errors = RequestErrorLog(self.clock.now_ms)
+        self.request_errors = RequestErrorLog(self.clock.now_ms, self.stats.limits.shares)
+        reader_limit = ResourceLimit(maximum=MAX_CONSOLE_READERS, shares=self.stats.limits.shares)
+        self.console_readers = FairSemaphore(reader_limit)
         self.peer_offsets = (
             PeerOffsets(self.config.node_id, self.clock) if self.cluster is None else self.cluster.peer_offsets
         )

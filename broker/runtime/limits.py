@@ -76,6 +76,9 @@ class ResourceLimits:
         self.offsets = configured("odradek.group.offsets.max.bytes")
         self.transactional_ids = configured("odradek.transactional.ids.max.bytes")
         self.open_transactions = configured("odradek.open.transactions.max.bytes")
+        self.telemetry_instances = fixed("telemetry.instances", 16_384)
+        self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape
+        self.console_scans = fixed("console.scans", 9)
         self.producer_ids = configured("odradek.max.producer.ids")
         self.rejected_producers = fixed("rejected.producers", 10_000)
         self.quota_sensors = fixed("quota.sensors", 40_000)

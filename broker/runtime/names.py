@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from functools import lru_cache
 
 MAX_NAME_BYTES = 256
 """In UTF-8. Every valid topic name fits, and a shortened name fits into a URL."""
+LABEL_BYTES_PER_SERIES = 128
 _SEPARATOR = "..."
 _DIGEST_LENGTH = 32
 
@@ -33,6 +35,16 @@ def looks_shortened(name: str) -> bool:
     """Return whether `name` has the form in which `shorten_name` returns a long name."""
     prefix, _, digest = name.rpartition(_SEPARATOR)
     return is_long_name(name) and len(digest) == _DIGEST_LENGTH and not is_long_name(prefix)
+
+
+def measure_name(name: str) -> int:
+    """Return an upper bound for the bytes of `name` in JSON or in a label, once it is shortened and escaped."""
+    return len(json.dumps(name[:MAX_NAME_BYTES])) + (len(_SEPARATOR) + _DIGEST_LENGTH) * is_long_name(name)
+
+
+def weigh_series(group_id: str, topic: str = "") -> int:
+    """Return how often a series with the labels `group_id` and `topic` counts towards a limit on series."""
+    return 1 + (measure_name(group_id) + len(topic)) // LABEL_BYTES_PER_SERIES
 
 
 @lru_cache(maxsize=64)  # thousands of rows can repeat one name

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from odradek.broker.runtime.names import is_long_name, shorten_name
 from odradek.protocol.errors import ErrorCode
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit, TenantShares
 
 MAX_ENTRIES = 500
-MAX_ENTRIES_PER_HOST = 200
-"""One host cannot displace the errors of all others."""
 RETENTION_MS = 15 * 60_000
 
 ROUTINE_ERRORS = frozenset(
@@ -49,42 +49,35 @@ class Occurrences(NamedTuple):
 
 
 class RequestErrorLog:
-    """Counts each distinct error, and drops the least recent ones.
+    """Counts each distinct error, and drops the least recent ones of the heaviest tenant.
 
     Args:
         now_ms: Wall clock.
+        shares: The configured shares.
     """
 
-    def __init__(self, now_ms: Callable[[], int]) -> None:
+    def __init__(self, now_ms: Callable[[], int], shares: TenantShares | None = None) -> None:
         self._now_ms = now_ms
         self._entries: dict[RequestError, Occurrences] = {}
-        self._by_host: dict[str, dict[RequestError, None]] = {}  # in the same order
+        self._eviction = FairEvictionPolicy[RequestError](ResourceLimit(maximum=MAX_ENTRIES, shares=shares))
 
-    def add(self, error: RequestError) -> None:
-        """Count one occurrence of `error`, in constant time."""
+    def add(self, error: RequestError, tenant: str) -> None:
+        """Count one occurrence of `error` for a client of `tenant`."""
         if error.error in ROUTINE_ERRORS:
             return
         if any(type(field) is str and is_long_name(field) for field in error):
             error = RequestError._make(shorten_name(field) if isinstance(field, str) else field for field in error)
         now_ms = self._now_ms()
-        previous = self._remove(error) if error in self._entries else Occurrences(0, now_ms)
+        if error in self._entries:
+            self._eviction.touch(error)
+        else:
+            for evicted, _ in self._eviction.add(error, tenant):
+                del self._entries[evicted]
+        previous = self._entries.pop(error, Occurrences(0, now_ms))
         total = previous.total if now_ms - previous.last_ms < RETENTION_MS else 0
         self._entries[error] = Occurrences(total + 1, now_ms)
-        of_host = self._by_host.setdefault(error.host, {})
-        of_host[error] = None
-        if len(of_host) > MAX_ENTRIES_PER_HOST:
-            self._remove(next(iter(of_host)))
-        elif len(self._entries) > MAX_ENTRIES:
-            self._remove(next(iter(self._entries)))
 
     def newest_first(self) -> list[tuple[RequestError, Occurrences]]:
         """Return the errors that have occurred within RETENTION_MS."""
         start_ms = self._now_ms() - RETENTION_MS
         return [entry for entry in reversed(self._entries.items()) if entry[1].last_ms > start_ms]
-
-    def _remove(self, error: RequestError) -> Occurrences:
-        of_host = self._by_host[error.host]
-        del of_host[error]
-        if not of_host:
-            del self._by_host[error.host]
-        return self._entries.pop(error)

@@ -136,3 +136,8 @@ ALL_AUTHORIZED_OPERATIONS: Final[Mapping[ResourceType, int]] = {
     for resource_type, permissions in SUPPORTED_PERMISSIONS.items()
 }
 """The value of an authorized-operations field if every operation is allowed."""
+
+
+def get_tenant(principal: str, host: str) -> str:
+    """Return the name under which limits account for a client: its `principal`, or its `host` if it is anonymous."""
+    return host if principal == ANONYMOUS_PRINCIPAL else principal

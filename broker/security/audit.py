@@ -1,7 +1,8 @@
 """The audit log and counters of logins and authorization decisions.
 
 Events go to the `odradek.audit` logger: logins and denials at INFO level, and allowed operations at DEBUG level. Each
-type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Counters are always exact.
+type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Each limit is divided
+among the tenants. Counters are always exact.
 """
 
 from __future__ import annotations
@@ -9,17 +10,18 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections import Counter, deque
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Generic, NamedTuple, TypeVar
 
-from odradek.broker.security.acl import Permission
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, Permission, get_tenant
 from odradek.protocol.api_keys import ApiKey
-from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit, TenantShares
 
 logger = logging.getLogger("odradek.audit")
 
-MAX_EVENTS_PER_SECOND = 100
+MAX_EVENTS_PER_SECOND = 200
 MAX_VALUE_LENGTH = 256
 MAX_RECENT_EVENTS = 10
 
@@ -47,11 +49,36 @@ class FailedLogin(NamedTuple):
     reason: str
 
 
+Event = TypeVar("Event")
+
+
+class RecentEvents(Generic[Event]):
+    """Up to MAX_RECENT_EVENTS events, oldest first. A new one replaces the oldest one of the heaviest tenant."""
+
+    def __init__(self) -> None:
+        self._events: dict[object, Event] = {}
+        self._eviction = FairEvictionPolicy[object](ResourceLimit(maximum=MAX_RECENT_EVENTS))
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(self._events.values())
+
+    def __reversed__(self) -> Iterator[Event]:
+        return reversed(self._events.values())
+
+    def add(self, event: Event, tenant: str) -> None:
+        """Add an `event` that a client of `tenant` has caused."""
+        key = object()
+        self._events[key] = event
+        for evicted, _ in self._eviction.add(key, tenant):
+            del self._events[evicted]
+
+
 class AuditLog:
     """Logs and counts security events. Must be used on the event loop thread.
 
     Args:
         monotonic_ns: Monotonic clock in nanoseconds.
+        shares: The configured shares.
 
     Attributes:
         successful_logins: Counts by (listener, mechanism, whether it was a re-authentication).
@@ -63,16 +90,17 @@ class AuditLog:
         recent_failed_logins: The latest failed logins, oldest first.
     """
 
-    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+    def __init__(self, monotonic_ns: Callable[[], int], shares: TenantShares | None = None) -> None:
         self.successful_logins: Counter[tuple[str, str, bool]] = Counter()
         self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
         self.denials: Counter[Permission] = Counter()
         self.console_actions: Counter[tuple[str, bool]] = Counter()
         self.suppressed_count = 0
-        self.recent_denials: deque[Denial] = deque(maxlen=MAX_RECENT_EVENTS)
-        self.recent_failed_logins: deque[FailedLogin] = deque(maxlen=MAX_RECENT_EVENTS)
+        self.recent_denials = RecentEvents[Denial]()
+        self.recent_failed_logins = RecentEvents[FailedLogin]()
         self._monotonic_ns = monotonic_ns
-        self._rate_limiter = LogRateLimiter(1, burst=MAX_EVENTS_PER_SECOND)
+        self._shares = shares
+        self._windows: dict[str, tuple[int, ResourceLimit]] = {}  # by type: the latest second, and its logged events
         self._suppressed: Counter[str] = Counter()  # since the last logged event of each type
 
     def record_login(
@@ -113,8 +141,8 @@ class AuditLog:
             is_reauthentication: Whether the connection was already authenticated (KIP-368).
         """
         self.failed_logins[listener, mechanism, is_reauthentication] += 1
-        self.recent_failed_logins.append(
-            FailedLogin(self._monotonic_ns(), _printable(user), host, listener, mechanism, _printable(reason))
+        self.recent_failed_logins.add(
+            FailedLogin(self._monotonic_ns(), _printable(user), host, listener, mechanism, _printable(reason)), host
         )
         self._log(
             logging.INFO, "login failed", user=user, host=host, listener=listener, mechanism=mechanism, reason=reason
@@ -135,11 +163,12 @@ class AuditLog:
         """
         if not is_allowed:
             self.denials[permission] += 1
-            self.recent_denials.append(
-                Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name))
+            self.recent_denials.add(
+                Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name)),
+                get_tenant(principal, host),
             )
         level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
-        if self._admit(level, event):
+        if self._admit(level, event, principal, host):
             self._write(
                 level,
                 event,
@@ -170,14 +199,19 @@ class AuditLog:
         self._log(logging.INFO, event, action=action, principal=principal, host=host, **fields)
 
     def _log(self, level: int, event: str, **fields: str) -> None:
-        if self._admit(level, event):
+        if self._admit(level, event, fields.get("principal", ANONYMOUS_PRINCIPAL), fields["host"]):
             self._write(level, event, **fields)
 
-    def _admit(self, level: int, event: str) -> bool:
+    def _admit(self, level: int, event: str, principal: str, host: str) -> bool:
         """Return whether an event's level is enabled and its rate limit permits another line."""
         if not logger.isEnabledFor(level):
             return False
-        if not self._rate_limiter.allow(self._monotonic_ns() // 1_000_000_000, event):
+        now_s = self._monotonic_ns() // 1_000_000_000
+        second, limit = self._windows.get(event, (0, None))
+        if limit is None or second != now_s:
+            limit = ResourceLimit(event, MAX_EVENTS_PER_SECOND, self._shares)
+            self._windows[event] = now_s, limit
+        if not limit.try_acquire(1, get_tenant(principal, host)):
             self._suppressed[event] += 1
             self.suppressed_count += 1
             return False

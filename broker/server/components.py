@@ -103,7 +103,7 @@ class RuntimeComponents:
         self.started_ns = self.clock.monotonic_ns()
         self.limits = ResourceLimits(build_resource_limits(static_resolver))
         self.stats = BrokerStats(self.limits)
-        self.audit = AuditLog(self.clock.monotonic_ns)
+        self.audit = AuditLog(self.clock.monotonic_ns, self.limits.shares)
         authorizer_config = build_authorizer_config(static_resolver)
         self.authorizer = None if authorizer_config is None else StandardAuthorizer(authorizer_config, self.audit)
         self.executors = Executors(self.limits.shares)
@@ -351,7 +351,7 @@ class NetworkComponents:
             get_scram_credentials=lambda: controller.image.access.credentials,
             run_in_executor=runtime.executors.run_cpu,
         )
-        self.client_metrics = ClientMetricsStore()
+        self.client_metrics = ClientMetricsStore(runtime.limits.telemetry_series)
         self.fetch_sessions = FetchSessionCache(
             runtime.config.max_incremental_fetch_session_cache_slots,
             partial(random_session_id, runtime.rng),

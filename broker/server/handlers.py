@@ -62,7 +62,9 @@ def build_routes(
     storage, remote_reader = mode.storage, mode.remote_reader
     partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
     now_ms = partial(monotonic_ms, runtime.clock)
-    subscriptions = ClientMetricsManager(now_ms, runtime.rng.random_bytes, network.client_metrics.remove)
+    subscriptions = ClientMetricsManager(
+        now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.telemetry_instances
+    )
     fetch = FetchApi(
         partitions,
         image,

@@ -124,7 +124,7 @@ class TelemetryApi:
             except (RecordsError, MalformedMetricsError):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)
-            self._store.put(instance.instance_id_str, instance.client.client_id, points)
+            self._store.put(instance.instance_id_str, instance.client.client_id, points, context.tenant)
         return PushTelemetryResponse()
 
     def _refresh_subscriptions(self) -> None:
@@ -150,6 +150,7 @@ def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
         context.software_version[:length],
         context.client_host,
         context.client_port,
+        context.tenant,
     )
 
 

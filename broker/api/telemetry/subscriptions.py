@@ -2,7 +2,7 @@
 
 Subscriptions are configured as client metrics resources. Each client instance pushes the union of the metrics in all
 matching subscriptions. An instance expires after it has been inactive for three push intervals and at least one minute.
-If there are already MAX_INSTANCES instances, a new instance evicts the least recently active one.
+At the limit on instances, a new one evicts the least recently active instance of the heaviest tenant.
 
 See KIP-714 and Kafka's ClientMetricsManager, ClientMetricsInstance and ClientMetricsInstanceMetadata.
 """
@@ -21,10 +21,11 @@ from odradek.config.keys import CLIENT_METRICS_KEYS
 from odradek.config.validation import parse_match_patterns
 from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.protocol.uuids import ZERO_UUID, format_uuid, random_uuid
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 logger = logging.getLogger(__name__)
 
-MAX_INSTANCES = 16_384
 MIN_INSTANCE_EXPIRY_MS = 60_000
 ALL_METRICS = "*"
 ACCEPTED_CODECS = (4, 3, 1, 2)
@@ -39,13 +40,14 @@ _DEFAULT_INTERVAL_MS: int = CLIENT_METRICS_KEYS["interval.ms"].default
 
 
 class ClientInstanceMetadata(NamedTuple):
-    """The client attributes that subscription patterns are matched against."""
+    """The client attributes that subscription patterns are matched against, and its tenant."""
 
     client_id: str
     software_name: str
     software_version: str
     address: str
     port: int
+    tenant: str = UNKNOWN_TENANT
 
 
 class ClientMetricsSubscription(NamedTuple):
@@ -190,6 +192,7 @@ class ClientMetricsManager:
         now_ms: Clock in milliseconds, used to expire idle instances.
         random_bytes: Returns the given number of random bytes. Used to generate instance ids.
         on_removed: Called with the id, in string form, of each instance that expires or is evicted.
+        limit: The number of instances. None means no limit.
     """
 
     def __init__(
@@ -197,7 +200,9 @@ class ClientMetricsManager:
         now_ms: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         on_removed: Callable[[str], None],
+        limit: ResourceLimit | None = None,
     ) -> None:
+        self._eviction = FairEvictionPolicy[bytes](limit or ResourceLimit())
         self._now_ms = now_ms
         self._random_bytes = random_bytes
         self._on_removed = on_removed
@@ -226,13 +231,15 @@ class ClientMetricsManager:
             instance_id = random_uuid(self._random_bytes)
         instance = self._instances.get(instance_id)
         if instance is None:
-            if len(self._instances) == MAX_INSTANCES:
-                self._remove(next(iter(self._instances)))
+            for evicted, heaviest in self._eviction.add(instance_id, client.tenant):
+                self._eviction.limit.record_hit(heaviest)
+                self._remove(evicted)
             instance = self._instances[instance_id] = ClientMetricsInstance(instance_id, client)
         if instance.subscriptions_version != self._subscriptions_version:
             instance.update_subscription(self._subscriptions, self._subscriptions_version)
         instance.last_seen_ms = now_ms
         self._instances.move_to_end(instance_id)
+        self._eviction.touch(instance_id)
         return instance
 
     def _expire_idle(self, now_ms: float) -> None:
@@ -240,6 +247,7 @@ class ClientMetricsManager:
             oldest = next(iter(self._instances.values()))
             if now_ms - oldest.last_seen_ms < max(MIN_INSTANCE_EXPIRY_MS, 3 * oldest.interval_ms):
                 return
+            self._eviction.remove(oldest.instance_id)
             self._remove(oldest.instance_id)
 
     def _remove(self, instance_id: bytes) -> None:

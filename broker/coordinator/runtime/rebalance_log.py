@@ -5,11 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit
+
 MAX_GROUPS = 1_000
 MAX_REBALANCES_PER_GROUP = 24
 MAX_TEXT_LENGTH = 120
 MIN_INTERVAL_MS = 3_000
 """Changes that follow a rebalance this closely count as part of it, as when all members of an application start."""
+
+
+class Group(Protocol):
+    """A group of any type."""
+
+    group_id: str
+    tenant: str
 
 
 class Member(Protocol):
@@ -36,32 +46,34 @@ class Rebalance(NamedTuple):
 
 
 class RebalanceLog:
-    """Keeps the latest rebalances of the MAX_GROUPS groups that have rebalanced most recently."""
+    """Keeps the latest rebalances of MAX_GROUPS groups, and drops the least recent group of the heaviest tenant."""
 
     def __init__(self) -> None:
         self._by_group: dict[str, tuple[Rebalance, ...]] = {}
+        self._eviction = FairEvictionPolicy[str](ResourceLimit(maximum=MAX_GROUPS))
 
     def add(
-        self, group_id: str, now_ms: int, reason: str, member: Member | None = None, client_reason: str | None = None
+        self, group: Group, now_ms: int, reason: str, member: Member | None = None, client_reason: str | None = None
     ) -> None:
         """Record a rebalance.
 
         Args:
-            group_id: The group.
+            group: The group.
             now_ms: Wall clock time.
             reason: A fixed phrase, such as "session timeout expired".
             member: The member that has caused the rebalance, or None if no member has.
             client_reason: The reason in the member's request (KIP-800), or None. It is ignored without `member`.
         """
+        group_id = group.group_id
         earlier = self._by_group.get(group_id, ())
         if earlier and 0 <= now_ms - earlier[-1].time_ms < MIN_INTERVAL_MS:
             return
         texts = () if member is None else (member.client_id, member.client_host, client_reason or "")
         rebalance = Rebalance(now_ms, reason, *(text[:MAX_TEXT_LENGTH] for text in texts))
-        self._by_group.pop(group_id, None)
+        self.remove(group_id)
         self._by_group[group_id] = (*earlier[1 - MAX_REBALANCES_PER_GROUP :], rebalance)
-        if len(self._by_group) > MAX_GROUPS:
-            del self._by_group[next(iter(self._by_group))]
+        for evicted, _ in self._eviction.add(group_id, group.tenant):
+            del self._by_group[evicted]
 
     def get(self, group_id: str) -> Sequence[Rebalance]:
         """Return the recent rebalances of the group `group_id`, oldest first."""
@@ -73,4 +85,5 @@ class RebalanceLog:
 
     def remove(self, group_id: str) -> None:
         """Forget the deleted group `group_id`."""
-        self._by_group.pop(group_id, None)
+        if self._by_group.pop(group_id, None):
+            self._eviction.remove(group_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeVar
 
@@ -9,6 +10,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.table import MetricSet, Rows, label_items
 from odradek.broker.network.stats import count_connections_by_listener, count_pending_requests, measure_buffer_usage
 from odradek.broker.quota.manager import QuotaSensor
+from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.protocol.api_keys import ApiKey
 
 Result = TypeVar("Result")
@@ -141,8 +143,12 @@ class _Quota(NamedTuple):
 def _list_quotas(broker: MonitoredComponents) -> Rows[_Quota]:
     now_ms = broker.client_quotas.now_ms()
     for manager in broker.client_quotas.managers:
-        for key, sensor in manager.most_throttled(MAX_QUOTA_SERIES):
-            yield (manager.name, key.user, key.client_id), _Quota(sensor, now_ms)
+        sensors = manager.most_throttled(manager.sensor_count)
+        yield None
+        budget = FairBudget(MAX_QUOTA_SERIES, Counter(key.user for key, _ in sensors))
+        for key, sensor in sensors:
+            is_exported = budget.try_acquire(1, key.user)
+            yield ((manager.name, key.user, key.client_id), _Quota(sensor, now_ms)) if is_exported else None
 
 
 quotas = METRICS.table(("kind", "user", "client_id"), _list_quotas)
@@ -150,7 +156,7 @@ quotas.gauge(
     "odradek_quota_level",
     "Current usage of the quota: bytes per second for produce and fetch quotas, and percent of broker time for "
     "request quotas. For controller mutation quotas, the number of partition mutations still allowed. Limited to the "
-    "200 most throttled entities per quota type",
+    "200 most throttled entities per quota type, divided among the tenants",
     lambda quota: quota.sensor.stat.metric_value(quota.sensor.limit, quota.now_ms),
 )
 quotas.gauge("odradek_quota_limit", "Quota that applies to the user and client id", lambda quota: quota.sensor.limit)
@@ -189,7 +195,7 @@ client_metrics.gauge(
     "odradek_client_metric",
     "Latest value of a metric pushed by a client (KIP-714); if the client pushes deltas, their running total. "
     "Limited to "
-    "2,000 series",
+    "2,500 series",
     lambda sample: sample.value,
 )
 

@@ -14,6 +14,7 @@ The end offset of a partition that another broker leads may be older than the co
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -26,6 +27,8 @@ from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.lag.timestamps import PARTITIONS_PER_YIELD, PartitionTimestamps, RecordTimestampCache
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.fair_budget import FairBudget, select_fairly
+from odradek.broker.runtime.names import weigh_series
 
 if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.peers import PeerPartition
@@ -35,7 +38,8 @@ MAX_GROUPS = 5_000
 MAX_SERIES = 20_000
 """Limit on the (group, topic) series and, separately, on the (group, topic, partition) series.
 
-Partitions beyond the limit still count towards their group's total and maximum lag.
+Partitions beyond the limit still count towards their group's total and maximum lag. Both limits are divided among the
+tenants, and series with long labels count more than once.
 """
 NO_COMMIT_LAG = -1
 NO_ROW = -1
@@ -103,15 +107,19 @@ class LagCollector:
         self._offsets_by_topic: dict[str, _TopicOffsets | None] = {}
         self._lagging = _LaggingPartitions()
         self._oldest_records: list[tuple[PartitionTimestamps, int]] = []
+        self._topic_budget = self._partition_budget = FairBudget(0, {})
+        self._max_partition_rows = 0  # granted to the topics so far
         self.snapshot = LagSnapshot()
 
     async def collect_groups(self, shards: list[GroupCoordinatorShard]) -> None:
         """Compute each group's offset lag and request the timestamps of its next unconsumed records."""
-        for shard, group in await self._select_groups(shards):
+        groups = await self._select_groups(shards)
+        await self._plan_series(groups)
+        for shard, group in groups:
             self._add_group(group)
             offsets = shard.offsets.get_group_offsets(group.group_id)
             if offsets:
-                await self._add_offsets(group.group_id, offsets)
+                await self._add_offsets(group, offsets)
             await self._maybe_yield()
 
     async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
@@ -123,15 +131,27 @@ class LagCollector:
         for shard in shards:
             for group in list(shard.all_groups()):
                 counts_by_type_and_state[group.group_type, group.state.value] += 1
-                candidates = active_groups if group.members else empty_groups
-                if len(candidates) < MAX_GROUPS:
-                    candidates.append((shard, group))
+                (active_groups if group.members else empty_groups).append((shard, group))
                 group_count += 1
                 if group_count % GROUPS_PER_YIELD == 0:
                     await self._maybe_yield()
-        groups = (active_groups + empty_groups)[:MAX_GROUPS]
+        groups = await select_fairly(
+            active_groups + empty_groups, MAX_GROUPS, lambda entry: (entry[1].tenant, weigh_series(entry[1].group_id))
+        )
         self.snapshot.omitted_counts["groups"] = group_count - len(groups)
         return groups
+
+    async def _plan_series(self, groups: list[tuple[GroupCoordinatorShard, AnyGroup]]) -> None:
+        topic_demands, partition_demands = Counter[str](), Counter[str]()
+        for shard, group in groups:
+            for name in list(shard.offsets.get_group_offsets(group.group_id)):
+                if (topic := self._image.topics_by_name.get(name)) is not None:
+                    weight = weigh_series(group.group_id, name)
+                    topic_demands[group.tenant] += weight
+                    partition_demands[group.tenant] += weight * len(topic.partitions)
+                await self._maybe_yield()
+        self._topic_budget = FairBudget(MAX_SERIES, topic_demands)
+        self._partition_budget = FairBudget(MAX_SERIES, partition_demands)
 
     async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
         """Request the timestamp of the oldest record in each partition."""
@@ -183,20 +203,27 @@ class LagCollector:
         snapshot.max_lag_seconds.append(None)
         snapshot.last_commit_seconds.append(None)
 
-    async def _add_offsets(self, group_id: str, offsets: Mapping[str, Mapping[int, CommittedOffset]]) -> None:
+    async def _add_offsets(self, group: AnyGroup, offsets: Mapping[str, Mapping[int, CommittedOffset]]) -> None:
         """Add the committed offsets of the most recently added group."""
-        snapshot = self.snapshot
+        snapshot, group_id, tenant = self.snapshot, group.group_id, group.tenant
         last_commit_ms = 0
         for topic_name in list(offsets):
+            await self._maybe_yield()
             topic_offsets = self._get_topic_offsets(topic_name)
             commits_by_partition = offsets.get(topic_name)
             if topic_offsets is None or not commits_by_partition:
                 continue
             sum_committed = sum_lag = 0
-            for index, end_offset in enumerate(topic_offsets.end_offsets):
-                if index % PARTITIONS_PER_YIELD == PARTITIONS_PER_YIELD - 1:
+            weight, count = weigh_series(group_id, topic_name), len(topic_offsets.end_offsets)
+            row_count = min(count, self._partition_budget.available(tenant) // weight)
+            self._partition_budget.try_acquire(row_count * weight, tenant)
+            self._max_partition_rows += row_count
+            snapshot.omitted_counts["partitions"] += count - row_count
+            indexes = range(count) if row_count else [index for index in commits_by_partition if 0 <= index < count]
+            for step, index in enumerate(indexes, 1):
+                if step % PARTITIONS_PER_YIELD == 0:
                     await self._maybe_yield()
-                commit = commits_by_partition.get(index)
+                commit, end_offset = commits_by_partition.get(index), topic_offsets.end_offsets[index]
                 if commit is None:
                     self._add_partition_row(
                         group_id, topic_name, topic_offsets.partition_labels[index], NO_OFFSET, NO_COMMIT_LAG, None
@@ -214,7 +241,7 @@ class LagCollector:
                     lag_end_offset = end_offset if is_local else max(end_offset, commit.offset)
                     sum_lag += lag_end_offset - commit.offset
                     self._add_lag(group_id, topic_name, topic_offsets, index, commit.offset, lag_end_offset)
-            if len(snapshot.topic_labels) >= MAX_SERIES:
+            if not self._topic_budget.try_acquire(weight, tenant):
                 snapshot.omitted_counts["topics"] += 1
                 continue
             snapshot.topic_labels.append((group_id, topic_name))
@@ -274,11 +301,10 @@ class LagCollector:
         lag: int | None,
         lag_seconds: float | None,
     ) -> int:
-        """Append a row to the snapshot and return its index, or NO_ROW if MAX_SERIES has been reached."""
+        """Append a row to the snapshot and return its index, or NO_ROW if its tenant has no series left."""
         snapshot = self.snapshot
         row = len(snapshot.committed_offsets)
-        if row >= MAX_SERIES:
-            snapshot.omitted_counts["partitions"] += 1
+        if row >= self._max_partition_rows:
             return NO_ROW
         snapshot.partition_labels.append((group_id, topic, partition_label))
         snapshot.committed_offsets.append(committed_offset)

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.storage.env.clock import Clock
 
@@ -30,7 +32,7 @@ MAX_SAMPLES = 91
 MAX_SERIES = 10_000
 """Limit on the (group, topic) pairs, each of which takes about 3 KB. Groups with members take priority."""
 MAX_PARTITIONS = 100_000
-"""No further series is sampled after this many committed offsets."""
+"""Limit on the committed offsets in a sample. Both limits are divided among the tenants."""
 MAX_UNCOMMITTED_TOPICS = 20
 """The subscribed topics that are checked for a group without offsets."""
 
@@ -215,26 +217,39 @@ class LagHistory:
             EndOffsets(self._partitions, self._peers),
             TimeSlice.for_scan(self._clock.monotonic_ns),
         )
-        now_ms, series_count, partition_count = self._clock.now_ms(), 0, 0
+
+        def get_offsets(
+            shard: GroupCoordinatorShard, group: AnyGroup
+        ) -> Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]:
+            return share_positions.get(group.group_id) or shard.offsets.get_group_offsets(group.group_id)
+
+        series_demands, partition_demands = Counter[str](), Counter[str]()
+        for shard, group in groups:
+            offsets = get_offsets(shard, group)
+            series_demands[group.tenant] += len(offsets) or min(
+                len(group.subscribed_topic_names), MAX_UNCOMMITTED_TOPICS
+            )
+            partition_demands[group.tenant] += sum(map(len, offsets.values()))
+            await time_slice.maybe_yield()
+        series, partitions = FairBudget(MAX_SERIES, series_demands), FairBudget(MAX_PARTITIONS, partition_demands)
+        now_ms, partition_count = self._clock.now_ms(), 0
         histories, uncommitted = {}, {}
         for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
-            if series_count >= MAX_SERIES or partition_count >= MAX_PARTITIONS:
-                break
-            positions = share_positions.get(group.group_id, {})
-            for topic, commits in list(shard.offsets.get_group_offsets(group.group_id).items())[
-                : MAX_SERIES - series_count
-            ]:
-                positions[topic] = end_offsets.compute_lags(topic, commits)
-                partition_count += len(commits)
+            group_id, tenant, offsets, positions = group.group_id, group.tenant, get_offsets(shard, group), {}
+            for topic, entries in list(islice(offsets.items(), series.available(tenant))):
+                if partitions.try_acquire(len(entries), tenant) and series.try_acquire(1, tenant):
+                    positions[topic] = (
+                        entries if isinstance(entries, list) else end_offsets.compute_lags(topic, entries)
+                    )
+                    partition_count += len(entries)
                 await time_slice.maybe_yield()
             if positions:
-                series_count += len(positions)
-                history = histories[group.group_id] = self._groups.get(group.group_id) or _GroupHistory()
+                history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
                 history.add_sample(positions, now_ms)
-            elif group.members and group.group_type != "share":
-                topics = uncommitted[group.group_id] = self._sample_uncommitted(group, image, end_offsets, now_ms)
-                series_count += len(topics)
-                await time_slice.maybe_yield()
+            elif not offsets and group.members and group.group_type != "share" and series.available(tenant):
+                topics = self._sample_uncommitted(group, image, end_offsets, now_ms)
+                if series.try_acquire(len(topics), tenant):
+                    uncommitted[group_id] = topics
             await time_slice.maybe_yield()
         self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count
 

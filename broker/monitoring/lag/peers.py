@@ -10,13 +10,13 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_peer_offsets
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
@@ -91,27 +91,48 @@ class PeerOffsets:
         await self._tasks.close()
 
     async def _refresh(self, client: PeerClient, image: MetadataImage, shards: list[GroupCoordinatorShard]) -> None:
-        names: set[str] = set()
-        async for shard, group in sliced((each, group) for each in shards for group in list(each.all_groups())):
-            if group.group_type != "share":
-                names.update(shard.offsets.get_group_offsets(group.group_id) or group.subscribed_topic_names)
-        led_elsewhere = (
-            (topic, index, partition.leader)
-            for name in names
-            if (topic := image.topics_by_name.get(name)) is not None
-            for index, partition in enumerate(topic.partitions)
-            if partition.leader not in (self._node_id, NO_LEADER)
-        )
         partitions: dict[_Key, PeerPartition] = {}
         keys_by_leader: defaultdict[int, list[_Key]] = defaultdict(list)
-        async for topic, index, leader in sliced(islice(led_elsewhere, MAX_PARTITIONS)):
-            key = (topic.name, index)
+        async for key in sliced(await self._select_partitions(image, shards)):
+            name, index = key
+            topic = image.topics_by_name[name]
             known = self.partitions.get(key)
             partitions[key] = known if known and known.topic_id == topic.topic_id else PeerPartition(topic.topic_id)
-            keys_by_leader[leader].append(key)
+            keys_by_leader[topic.partitions[index].leader].append(key)
         self.partitions = partitions
         await asyncio.gather(*(self._update(client, leader, keys) for leader, keys in keys_by_leader.items()))
         self._expiry_ms = monotonic_ms(self._clock) + CACHE_MS
+
+    async def _select_partitions(self, image: MetadataImage, shards: list[GroupCoordinatorShard]) -> list[_Key]:
+        """Return up to MAX_PARTITIONS consumed partitions that other brokers lead, divided among the tenants."""
+        consumed: dict[tuple[str, str], None] = {}  # tenant and topic
+        unselected: dict[str, list[int]] = {}
+        subscriptions = (
+            (group.tenant, name)
+            for shard in shards
+            for group in list(shard.all_groups())
+            if group.group_type != "share"
+            for name in list(shard.offsets.get_group_offsets(group.group_id) or group.subscribed_topic_names)
+        )
+        async for tenant, name in sliced(subscriptions):
+            if (topic := image.topics_by_name.get(name)) is not None:
+                consumed[tenant, name] = None
+                if name not in unselected:
+                    unselected[name] = [
+                        index
+                        for index, each in enumerate(topic.partitions)
+                        if each.leader not in (self._node_id, NO_LEADER)
+                    ]
+        keys: list[_Key] = []
+        fair = await FairBudget.plan(MAX_PARTITIONS, ((tenant, len(unselected[name])) for tenant, name in consumed))
+        for is_first_pass in (True, False):  # a topic of several tenants is charged once, which leaves a remainder
+            budget = fair if is_first_pass else FairBudget(MAX_PARTITIONS - len(keys), {})
+            async for tenant, name in sliced(consumed):
+                indexes = unselected[name][: budget.available(tenant)]
+                budget.try_acquire(len(indexes), tenant)
+                keys += ((name, index) for index in indexes)
+                del unselected[name][: len(indexes)]
+        return keys
 
     async def _update(self, client: PeerClient, leader: int, keys: list[_Key]) -> None:
         """Send one request at a time, which leaves the other connections to the transaction coordinator."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice
 from typing import NamedTuple
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.share.group import ShareGroup
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.fair_budget import FairBudget
+from odradek.broker.runtime.names import weigh_series
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.timeouts import timeout
 
@@ -35,10 +36,19 @@ async def read_share_lag(
     Args:
         coordinator: The group coordinator.
         image: Provides the topic names.
-        groups: Groups of any type. Only the first MAX_PARTITIONS share-partitions are read.
+        groups: Groups of any type. At most MAX_PARTITIONS share-partitions are read, divided among the tenants.
     """
-    all_keys = (key for group in groups if isinstance(group, ShareGroup) for key in group.initialized_keys())
-    keys = await collect(islice(all_keys, MAX_PARTITIONS))
+    weighted = await collect((group, weigh_series(group.group_id)) for group in groups if isinstance(group, ShareGroup))
+    demands = (
+        (group.tenant, weight * sum(map(len, group.state_partitions.initialized.values())))
+        for group, weight in weighted
+    )
+    budget, keys = await FairBudget.plan(MAX_PARTITIONS, demands), []
+    async for group, weight in sliced(weighted):
+        if max_count := budget.available(group.tenant) // weight:
+            selected = group.initialized_keys()[:max_count]
+            budget.try_acquire(weight * len(selected), group.tenant)
+            keys += selected
     offsets = {}
     with suppress(TimeoutError):
         async with timeout(TIMEOUT_S):

@@ -19,6 +19,8 @@ from odradek.broker.runtime.names import shorten_name
 from odradek.config.views import MetricsConfig
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
+MIN_SIZE_LIMIT = 32 * 1024 * 1024
+"""A low limit on Kafka responses must not cost an ordinary broker its metrics."""
 LINES_PER_CHUNK = 64
 """Rendering this many lines takes about 0.1 ms."""
 _DISTRIBUTIONS = (MetricType.HISTOGRAM, MetricType.SUMMARY)
@@ -37,7 +39,7 @@ def render_exposition(
     following tables are still exported.
     """
     size_limit = size_limit or ResourceLimit()
-    remaining = size_limit.maximum
+    remaining = max(size_limit.maximum, MIN_SIZE_LIMIT)
     for source in sources:
         if metrics := [metric for metric in source.metrics if metric.is_enabled(config)]:
             max_length = remaining * 9 // 10

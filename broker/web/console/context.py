@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.web.console.client import ConsoleClient
+from odradek.broker.web.console.client import UNAVAILABLE, ConsoleClient
 from odradek.broker.web.console.readers.health import read_broker_summary
 from odradek.broker.web.console.rendering import render
-from odradek.broker.web.server import HttpRequest, HttpResponse, HttpUser
+from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse, HttpUser
+
+ROW_BYTES = 250
+MIN_COUNTED_ROWS = 500
+"""Shorter lists are free, so that a small page is available even when response memory is exhausted."""
 
 
 class PageRenderers(NamedTuple):
@@ -30,6 +35,7 @@ class PageContext(NamedTuple):
         components: The broker components to report on.
         client: Sends Kafka requests as the user.
         run_in_executor: Runs a blocking call off the event loop.
+        reservations: Closed once the page has been rendered.
     """
 
     request: HttpRequest
@@ -37,16 +43,32 @@ class PageContext(NamedTuple):
     components: MonitoredComponents
     client: ConsoleClient
     run_in_executor: RunInExecutor
+    reservations: ExitStack
 
     @property
     def user(self) -> HttpUser:
         """The sender of the request."""
         return self.request.user
 
+    def reserve_memory(self, view: object) -> None:
+        """Count the rows in `view` as response memory until the page has been rendered, or raise HttpError (503)."""
+        limit, size_bytes = self.components.stats.limits.responses, ROW_BYTES * _count_rows(view)
+        if not limit.try_acquire(size_bytes, self.user.tenant):
+            raise HttpError(UNAVAILABLE, f"the page exceeds your share of {limit.name}; try again later")
+        self.reservations.callback(limit.add, -size_bytes, self.user.tenant)
+
     def page(self, template: str, /, **variables: object) -> PageRenderers:
         """Return an HTML page. The template also receives `broker`, which base.html needs."""
         broker = read_broker_summary(self.components, self.user)
         return PageRenderers(lambda: render(template, broker=broker, **variables))
+
+
+def _count_rows(view: object) -> int:
+    """Count the rows of a long list, or of the long lists that are fields of `view`."""
+    if not isinstance(view, (tuple, list)):
+        return 0
+    lists = [view] if len(view) >= MIN_COUNTED_ROWS else view
+    return sum(len(rows) for rows in lists if isinstance(rows, (tuple, list)) and len(rows) >= MIN_COUNTED_ROWS)
 
 
 PageHandler = Callable[[PageContext], Awaitable[PageRenderers | HttpResponse]]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os.path
+from contextlib import ExitStack
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
@@ -22,6 +23,7 @@ from odradek.broker.web.console.cluster_health import gather_issues, gather_requ
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.web.console.model import Overview, Visibility
 from odradek.broker.web.console.pagination import decode_path_segment
+from odradek.broker.web.console.peers import resolve_group
 from odradek.broker.web.console.readers.activity import read_jobs, read_log_dir_moves, read_tenant_usage, read_traffic
 from odradek.broker.web.console.readers.cluster import read_cluster
 from odradek.broker.web.console.readers.diagnosis import start_diagnosis
@@ -60,7 +62,7 @@ class ConsolePages:
             path: HttpResponse("200 OK", content_type, _read_asset(path))
             for path, content_type in ASSET_CONTENT_TYPES.items()
         }
-        records = RecordBrowser()
+        records = RecordBrowser(components.stats.limits.console_scans)
         self._pages: dict[str, PageHandler] = {
             PagePath.OVERVIEW: self._read_overview_page,
             PagePath.STATUS: self._read_overview_page,
@@ -110,15 +112,18 @@ class ConsolePages:
         if request.route in self._assets:
             return self._assets[request.route]
         page = self._create_context(request, *map(decode_path_segment, request.path_arguments))
-        # The records page may be refreshed every second.
-        if request.method != "POST" and request.route != PagePath.RECORDS and _is_allowed(page):
-            await gather_issues(page)
-        result = await self._pages[request.route](page)
-        return result if isinstance(result, HttpResponse) else await self._render(request, result)
+        with page.reservations:
+            if request.route.startswith(PagePath.GROUP):
+                page = await resolve_group(page)
+            # The records page may be refreshed every second.
+            if request.method != "POST" and request.route != PagePath.RECORDS and _is_allowed(page):
+                await gather_issues(page)
+            result = await self._pages[request.route](page)
+            return result if isinstance(result, HttpResponse) else await self._render(request, result)
 
     def _create_context(self, request: HttpRequest, name: str = "") -> PageContext:
         client = ConsoleClient(self._components, request.user, self._run_in_executor, self._throttles)
-        return PageContext(request, name, self._components, client, self._run_in_executor)
+        return PageContext(request, name, self._components, client, self._run_in_executor, ExitStack())
 
     async def _render(self, request: HttpRequest, page: PageRenderers) -> HttpResponse:
         wants_json = request.route == PagePath.STATUS or request.accept.partition(",")[0].startswith(JSON_CONTENT_TYPE)

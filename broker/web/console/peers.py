@@ -75,11 +75,18 @@ async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: o
     """Run one of READERS on a broker, which may be this one.
 
     Raises:
-        HttpError: The reader raised it, or the broker is unavailable (503).
+        HttpError: The reader raised it, or the broker is unavailable or response memory is exhausted (503).
     """
+    result = await _call(page, node_id, reader, *args)
+    page.reserve_memory(result)
+    return result
+
+
+async def _call(page: PageContext, node_id: int, reader: Reader[T], *args: object) -> T:
     components, user = page.components, page.user
     if node_id == components.config.node_id:
-        return await reader(components, user, *args)
+        async with components.console_readers.hold(user.tenant):
+            return await reader(components, user, *args)
     if (forwarder := components.get_forwarder()) is None:
         raise HttpError(UNAVAILABLE, "the broker is not ready")
     call = CONSOLE_READ_PREFIX + json.dumps([compute_version(reader), reader.__name__, *args]).encode()
@@ -96,7 +103,7 @@ async def read_from_all(page: PageContext, reader: Reader[T], *args: object) -> 
     Returns:
         The results by node id, this broker's first, and the ids of the brokers that did not return one.
     """
-    own_result = await reader(page.components, page.user, *args)
+    own_result = await read_from(page, page.components.config.node_id, reader, *args)
     results, silent_ids = await read_from_peers(page, reader, *args)
     return {page.components.config.node_id: own_result, **results}, silent_ids
 
@@ -112,9 +119,11 @@ async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -
     async def read_peer(node_id: int) -> None:
         with suppress(HttpError, TimeoutError):
             async with timeout(TIMEOUT_S):
-                results[node_id] = await read_from(page, node_id, reader, *args)
+                results[node_id] = await _call(page, node_id, reader, *args)
 
     await asyncio.gather(*map(read_peer, peer_ids))
+    for result in results.values():
+        page.reserve_memory(result)
     return results, [node_id for node_id in peer_ids if node_id not in results]
 
 
@@ -137,12 +146,13 @@ async def resolve_group(page: PageContext) -> PageContext:
 async def serve_read(components: MonitoredComponents, call: bytes, principal: str, host: str) -> bytes:
     """Run the reader that another broker has called, and return the reply for `decode_reply`."""
     user = HttpUser(principal, host, None if components.security is None else components.security.authorizer)
-    try:
-        reader, args = _parse_call(call)
-        reply = ["", await reader(components, user, *args)]
-    except HttpError as error:
-        reply = [error.status, str(error)]
-    return await components.executors.run_io(HTTP_EXECUTOR, partial(_encode_reply, reply))
+    async with components.console_readers.hold(user.tenant):
+        try:
+            reader, args = _parse_call(call)
+            reply = ["", await reader(components, user, *args)]
+        except HttpError as error:
+            reply = [error.status, str(error)]
+        return await components.executors.run_io(HTTP_EXECUTOR, partial(_encode_reply, reply))
 
 
 def _encode_reply(reply: list[Any]) -> bytes:

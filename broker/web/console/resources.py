@@ -34,7 +34,7 @@ from odradek.broker.web.console.pagination import (
     sorted_range,
     top_groups,
 )
-from odradek.broker.web.console.peers import read_from, read_from_all, resolve_group
+from odradek.broker.web.console.peers import read_from, read_from_all
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
@@ -237,7 +237,6 @@ def _parse_number(params: dict[str, str], name: str) -> int | None:
 
 async def show_group(page: PageContext) -> PageRenderers:
     """Show a group's lag, members and offsets, as its coordinator reports them."""
-    page = await resolve_group(page)
     query, detail = parse_list_query(page.request.query, KEEP_ORDER), None
     if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
         detail = await read_from(page, find_coordinator(page.components, page.name), read_group, page.name)

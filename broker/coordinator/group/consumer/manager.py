@@ -140,7 +140,7 @@ class MemberUpdate:
         if has_subscription_changed or metadata_hash != group.metadata_hash:
             self.group_epoch += 1
             self._context.record_member_update(
-                "consumer", group.group_id, self.new, has_subscription_changed=has_subscription_changed
+                "consumer", group, self.new, has_subscription_changed=has_subscription_changed
             )
             self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash, group.tenant))
             logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.group_epoch)
@@ -447,7 +447,7 @@ class ConsumerMembershipHandler:
         topics = group.subscribed_topics(excluding=members)
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash, group.tenant))
-        self._context.record_rebalance("consumer", group_id, reason, members[0])
+        self._context.record_rebalance("consumer", group, reason, members[0])
         return CoordinatorResult(response, records)
 
     def fence_expired_member(

@@ -171,7 +171,7 @@ class ShareGroupManager:
             if has_changed or metadata_hash != group.metadata_hash:
                 records.append(self._bump_epoch(group, metadata_hash))
                 self._context.record_member_update(
-                    "share", group_id, new, has_subscription_changed=new.topic_names != old.topic_names
+                    "share", group, new, has_subscription_changed=new.topic_names != old.topic_names
                 )
                 group_epoch += 1
             group.metadata_refresh_epoch = group_epoch
@@ -229,7 +229,7 @@ class ShareGroupManager:
 
     def _fence_member(self, group: ShareGroup, member: ConsumerGroupMember, reason: str) -> list[CoordinatorRecord]:
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
-        self._context.record_rebalance("share", group.group_id, reason, member)
+        self._context.record_rebalance("share", group, reason, member)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         return [
@@ -270,7 +270,7 @@ class ShareGroupManager:
         is_retry = not partitions.keys().isdisjoint(group.state_partitions.initializing)
         records = [self._bump_epoch(group, group.metadata_hash)] if is_retry else []
         if is_retry:
-            self._context.record_rebalance("share", group_id, "the initialization of partitions was retried")
+            self._context.record_rebalance("share", group, "the initialization of partitions was retried")
         records.append(self._mark_initializing(group, partitions, tenant))
         return CoordinatorResult((partitions, group.epoch + is_retry), records)
 

@@ -35,7 +35,7 @@ from odradek.broker.web.console.actions.forms import (
 )
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
-from odradek.broker.web.console.peers import read_from, resolve_group
+from odradek.broker.web.console.peers import read_from
 from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE, read_group
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.protocol.messages.list_offsets import (
@@ -79,7 +79,6 @@ class OffsetChange(NamedTuple):
 
 async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /groups/ID/reset-offsets."""
-    page = await resolve_group(page)
     if not page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
         raise HttpError("404 Not Found", "group not found")
     form, group = await read_form(page), await _describe_group(page)

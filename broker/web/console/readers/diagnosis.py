@@ -163,4 +163,10 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
         findings += check_uncommitted(group_id, topic, waiting_ms, error)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
         findings += check_rebalances(group_id, rebalances, now_ms)
-    return findings
+    # Only the first findings are shown or sent to other brokers, so the tenants with the most come last.
+    shards = coordinators.groups.shards() if findings else []
+    tenants: dict[str | None, str] = {group.group_id: group.tenant for shard in shards for group in shard.all_groups()}
+    by_tenant: defaultdict[str | None, list[Finding]] = defaultdict(list)
+    async for finding in sliced(findings):
+        by_tenant[tenants.get(finding.group_id)].append(finding)
+    return [finding for found in sorted(by_tenant.values(), key=len) for finding in found]

@@ -19,7 +19,8 @@ from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
-from odradek.broker.runtime.names import MAX_NAME_BYTES, shorten_name
+from odradek.broker.runtime.fair_budget import select_fairly
+from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
@@ -42,6 +43,10 @@ MAX_ASSIGNMENT_BYTES = 16_384
 An assignment is written by a client (the group leader), so it can be very large. Parsing it blocks the event loop for
 about 0.1 ms per KiB.
 """
+MAX_LIST_BYTES = 10 * 1024 * 1024
+"""The size in JSON of one broker's list of groups, which is divided among the tenants."""
+ROW_BYTES = 80
+"""The size of a group's row without its id."""
 MAX_TIMESTAMP_LOOKUPS = 120
 LOOKUP_TIMEOUT_S = 1.0
 SHARE_GROUP_TYPE = "share"
@@ -59,7 +64,7 @@ async def read_groups(
         topic: Lists only the groups that subscribe to this topic or have offsets in it, with their lag in it.
 
     Returns:
-        The rows and an empty string, or no rows and the reason that groups cannot be listed.
+        The rows, and the reason that some or all groups are missing, or an empty string.
     """
     coordinators = components.get_coordinators()
     if coordinators is None:
@@ -88,7 +93,11 @@ async def read_groups(
     share_offsets = await _read_share_offsets(share_groups, coordinators, is_visible)
     async for group in sliced(share_groups):
         rows.append((group, _build_group_row(group, [row.lag for row in share_offsets.get(group.group_id, ())])))
-    return [row for group, row in rows if topic is None or row.partition_count or _is_subscribed(group, topic)], ""
+    rows = [(group, row) for group, row in rows if topic is None or row.partition_count or _is_subscribed(group, topic)]
+    listed = await select_fairly(
+        rows, MAX_LIST_BYTES, lambda entry: (entry[0].tenant, ROW_BYTES + measure_name(entry[0].group_id))
+    )
+    return [row for _, row in listed], "" if len(listed) == len(rows) else "a tenant has too many groups to list"
 
 
 async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -33,11 +32,14 @@ from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.view import RecordView
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit
 
-MAX_CONCURRENT_SCANS = 8
 MAX_CURSOR_WEIGHT = 50_000
 """About 10 MB. A cursor weighs 1 per partition, and ROW_WEIGHT for itself and for each row."""
 ROW_WEIGHT = 5
+MIN_CURSORS = 8
+"""This many cursors fit whatever they weigh."""
 MAX_RECORD_ATTEMPTS = 10
 """The number of request budgets that reading one record may use, as when it must be downloaded."""
 MAX_SHOWN_ERRORS = 10
@@ -81,25 +83,24 @@ class CursorCache:
     """The most recently used scan states. The positions in thousands of partitions would not fit into a URL."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[tuple[Hashable, str], tuple[ScanState, int]] = OrderedDict()
-        self._weight = 0
+        self._entries: dict[tuple[Hashable, str], ScanState] = {}
+        self._eviction = FairEvictionPolicy[tuple[Hashable, str]](ResourceLimit(maximum=MAX_CURSOR_WEIGHT))
 
-    def add(self, owner: Hashable, state: ScanState) -> str:
+    def add(self, owner: Hashable, state: ScanState, tenant: str) -> str:
         """Store a state, which must not change afterwards, and return its cursor."""
         cursor = secrets.token_urlsafe(9)
         weight = len(state.ranges) + ROW_WEIGHT * (1 + len(state.matches) + len(state.earlier_rows))
-        self._entries[owner, cursor] = state, weight
-        self._weight += weight
-        while self._weight > MAX_CURSOR_WEIGHT and len(self._entries) > MAX_CONCURRENT_SCANS:
-            self._weight -= self._entries.popitem(last=False)[1][1]
+        self._entries[owner, cursor] = state
+        for evicted, _ in self._eviction.add((owner, cursor), tenant, min(weight, MAX_CURSOR_WEIGHT // MIN_CURSORS)):
+            del self._entries[evicted]
         return cursor
 
     def get(self, owner: Hashable, cursor: str) -> ScanState | None:
         """Return a stored state, or None if it has been evicted or belongs to another owner."""
         if (owner, cursor) not in self._entries:
             return None
-        self._entries.move_to_end((owner, cursor))
-        return self._entries[owner, cursor][0]
+        self._eviction.touch((owner, cursor))
+        return self._entries[owner, cursor]
 
 
 class _Topic(NamedTuple):
@@ -119,12 +120,12 @@ class _Topic(NamedTuple):
 
 
 class RecordBrowser:
-    """Serves the record pages of all topics, and limits their concurrency."""
+    """Serves the record pages of all topics, and runs at most `scan_limit` scans at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, scan_limit: ResourceLimit) -> None:
         self._cursors = CursorCache()
-        self._decode_lock = asyncio.Lock()
-        self._scan_count = 0
+        self._decode_lock = FairSemaphore(ResourceLimit(maximum=1))
+        self._scans = FairSemaphore(scan_limit)
 
     async def read_list(self, page: PageContext) -> PageRenderers:
         """Serve /topics/NAME/records. An invalid parameter is shown next to the form."""
@@ -159,7 +160,7 @@ class RecordBrowser:
         remaining_count = state.count_remaining_offsets(includes_failed=False)
         next_url = query.url() if query.is_live else None  # without a filter, each poll lists the newest records again
         if not state.is_page_complete or (query.is_search if query.is_live else remaining_count):
-            next_url = query.url(cursor=self._cursors.add(owner, state))
+            next_url = query.url(cursor=self._cursors.add(owner, state, page.user.tenant))
         return RecordList(
             rows=state.list_rows(),
             is_complete=state.is_page_complete,
@@ -180,21 +181,16 @@ class RecordBrowser:
         state: ScanState,
         on_record: Callable[[BatchHeader, RecordView], None] | None = None,
     ) -> None:
-        if self._scan_count >= MAX_CONCURRENT_SCANS:
-            raise HttpError("429 Too Many Requests", "Too many searches are running. Try again in a moment.")
-        self._scan_count += 1
-        try:
+        async with self._scans.hold(page.user.tenant):
             await RecordScanner(
                 state,
                 topic.client,
                 RecordFilter(query),
                 includes_markers=bool(query.markers),
                 run_in_executor=page.run_in_executor,
-                decode_lock=self._decode_lock,
+                decode_lock=lambda: self._decode_lock.hold(page.user.tenant),
                 on_record=on_record,
             ).run()
-        finally:
-            self._scan_count -= 1
 
     async def read_record(self, page: PageContext) -> PageRenderers | HttpResponse:
         """Serve /topics/NAME/record: the record at `partition` and `offset`, or with `download` its key or value."""

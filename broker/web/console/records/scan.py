@@ -15,7 +15,7 @@ import asyncio
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush, nsmallest
 from operator import attrgetter
@@ -173,7 +173,7 @@ class RecordScanner:
         *,
         includes_markers: bool,
         run_in_executor: RunInExecutor,
-        decode_lock: asyncio.Lock,
+        decode_lock: Callable[[], AbstractAsyncContextManager[None]],
         on_record: Callable[[BatchHeader, RecordView], None] | None = None,
     ) -> None:
         self._state = state
@@ -302,7 +302,7 @@ class RecordScanner:
             self._update(partition, end=result.high_watermark)
         elif result.records:
             self._update(partition, fetch_bytes=min(4 * remaining.fetch_bytes, MAX_FETCH_BYTES), empty_fetches=0)
-            async with self._decode_lock:
+            async with self._decode_lock():
                 await self._read_batches(partition, offset, result)
         else:
             await self._handle_empty_fetch(partition, offset)

@@ -16,7 +16,16 @@ WITHOUT_USAGE = {
 }
 BACKGROUND = "paces the broker's background work; no request waits for it"
 THREADS = "serves the tenants in turn on the threads of one pool; rejects nothing, and is normally full under load"
+HISTORY = "evicts from the heaviest tenant, and is full in normal operation"
 OUTSIDE_THE_TABLE = {
+    "api/telemetry/store.py:_eviction": HISTORY,
+    "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,
+    "monitoring/components.py:reader_limit": "serves the holders of http.console.requests in turn",
+    "runtime/request_errors.py:_eviction": HISTORY,
+    "security/audit.py:_eviction": HISTORY,
+    "security/audit.py:limit": "divides the log lines of one second among tenants, and has its own metric",
+    "web/console/records/pages.py:_decode_lock": "serves the holders of console.scans in turn",
+    "web/console/records/pages.py:_eviction": HISTORY,
     "api/dispatcher.py:listings": "one queue per API, which serves the tenants in turn; the route floods fill them",
     "network/memory.py:_ordinary": "a part of queued.max.request.bytes, which reports the usage and hits",
     "network/memory.py:_oversized": "a part of queued.max.request.bytes, which reports the usage and hits",

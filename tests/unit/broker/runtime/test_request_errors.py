@@ -14,22 +14,22 @@ def test_errors_are_counted_until_they_expire() -> None:
     now_ms = 0
     log = RequestErrorLog(lambda: now_ms)
     for error in (ERROR, ERROR._replace(error=int(ErrorCode.MEMBER_ID_REQUIRED)), ERROR):
-        log.add(error)
+        log.add(error, "a")
     assert log.newest_first() == [(ERROR, (2, 0))]
     now_ms = RETENTION_MS
     assert log.newest_first() == []
-    log.add(ERROR)
+    log.add(ERROR, "a")
     assert log.newest_first() == [(ERROR, (1, now_ms))]
 
 
-def test_entries_and_text_are_bounded_and_one_host_cannot_displace_others() -> None:
+def test_entries_and_text_are_bounded_and_one_tenant_cannot_displace_others() -> None:
     log = RequestErrorLog(lambda: 0)
-    log.add(ERROR)
+    log.add(ERROR, "a")
     for index in range(1_000):
-        log.add(ERROR._replace(host="10.0.0.2", client_id=str(index) * 1_000))
+        log.add(ERROR._replace(host=str(index), client_id=str(index) * 1_000), "b")
     errors = [error for error, _ in log.newest_first()]
-    assert (errors[-1], len(errors)) == (ERROR, request_errors.MAX_ENTRIES_PER_HOST + 1)
+    assert (errors[-1], len(errors)) == (ERROR, request_errors.MAX_ENTRIES)
     assert looks_shortened(errors[0].client_id)
     for index in range(1_000):
-        log.add(ERROR._replace(host=str(index)))
+        log.add(ERROR._replace(host=str(index)), str(index))
     assert len(log.newest_first()) == request_errors.MAX_ENTRIES

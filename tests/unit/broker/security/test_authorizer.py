@@ -156,10 +156,21 @@ def test_denials_are_counted_exactly_and_logged_at_a_limited_rate(caplog: pytest
     for _ in range(2 * MAX_EVENTS_PER_SECOND):
         audit.record_failed_login(listener="L", mechanism="PLAIN", host=HOST, reason="wrong password")
     caplog.clear()
-    for _ in range(MAX_EVENTS_PER_SECOND + 5):
+    share = MAX_EVENTS_PER_SECOND * 9 // 10
+    for _ in range(share + 5):
         authorizer.authorize(ALICE, HOST, TOPIC_READ, "a", ApiKey.FETCH)
     authorizer.authorize(ALICE, HOST, TOPIC_READ, "a", None)
-    assert (len(caplog.messages), audit.denials[TOPIC_READ]) == (MAX_EVENTS_PER_SECOND, MAX_EVENTS_PER_SECOND + 5)
+    assert (len(caplog.messages), audit.denials[TOPIC_READ]) == (share, share + 5)
     now_ns = 10**9
     authorizer.authorize(ALICE, HOST, TOPIC_READ, 'a" api=x', ApiKey.FETCH)
     assert caplog.messages[-1].endswith(r'resource="a\" api=x" api=FETCH suppressed=5')
+
+
+def test_flood_of_denials_does_not_hide_those_of_another_tenant(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    authorizer, audit = create_authorizer("", monotonic_ns=lambda: 0)
+    flood = [ALICE] * MAX_EVENTS_PER_SECOND
+    for principal in (*flood, "User:bob", *flood):
+        authorizer.authorize(principal, HOST, TOPIC_READ, "a", ApiKey.FETCH)
+    assert "User:bob" in caplog.text
+    assert {denial.principal for denial in audit.recent_denials} == {ALICE, "User:bob"}

@@ -15,6 +15,7 @@ from odradek.broker.api.telemetry.subscriptions import (
 )
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.uuids import ZERO_UUID, format_uuid
+from odradek.storage.limits import ResourceLimit
 
 E = ErrorCode
 CLIENT = ClientInstanceMetadata("app-1", "apache-kafka-java", "4.3.1", "10.0.0.7", 40_000)
@@ -27,7 +28,10 @@ class SubscriptionsHarness:
     def __init__(self, *configs: Mapping[str, str]) -> None:
         self.now_ms = 0.0
         self.removed: list[str] = []
-        self.manager = ClientMetricsManager(lambda: self.now_ms, lambda size: b"r" * size, self.removed.append)
+        self.limit = ResourceLimit()
+        self.manager = ClientMetricsManager(
+            lambda: self.now_ms, lambda size: b"r" * size, self.removed.append, self.limit
+        )
         self.manager.replace_subscriptions(configs)
 
     def instance(self, instance_id: bytes = ID, client: ClientInstanceMetadata = CLIENT) -> ClientMetricsInstance:
@@ -194,9 +198,10 @@ def test_expiry_is_at_least_one_minute() -> None:
     assert harness.removed == []
 
 
-def test_instance_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscriptions_module, "MAX_INSTANCES", 2)
+def test_instance_count_is_bounded() -> None:
     harness = SubscriptionsHarness()
+    harness.limit.resize(3)
+    harness.instance(b"o" * 16, CLIENT._replace(tenant="User:other"))
     for instance_id in (b"a" * 16, b"b" * 16, b"a" * 16, b"d" * 16):
         harness.instance(instance_id)
     assert harness.removed == [format_uuid(b"b" * 16)]

@@ -299,3 +299,17 @@ async def test_refresh_does_nothing_after_close(harness: LagHarness) -> None:
     await harness.monitor.close()
     harness.produce("t")
     assert await harness.refresh() is before
+
+
+@pytest.mark.parametrize("limit", ["MAX_GROUPS", "MAX_SERIES"])
+async def test_limits_are_divided_among_tenants(
+    harness: LagHarness, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(collector_module, limit, 3)
+    harness.host.create("t")
+    for group in ("long" * 100, *"abcde"):
+        harness.commit(group, "t", 0)
+    harness.groups["e"].tenant = "User:light"
+    snapshot = await harness.refresh()
+    for labels in (snapshot.topic_labels, snapshot.partition_labels):
+        assert [each[0] for each in labels] == ["a", "b", "e"]

@@ -58,3 +58,14 @@ async def test_history_is_bounded_and_prefers_active_groups(
     harness.groups.add(active, {"t": {0: 1}})
     await harness.context.sample_lag()
     assert [bool(harness.context.lag_history.samples(name)) for name in ("active", "g")] == [True, False]
+
+
+@pytest.mark.parametrize("limit", ["MAX_SERIES", "MAX_PARTITIONS"])
+async def test_limits_are_divided_among_tenants(
+    harness: StatusHarness, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(history, limit, 3)
+    for name in "abcde":
+        harness.groups.add(ConsumerGroup(name, "light" if name == "e" else "heavy"), {"t": {0: 1}})
+    await harness.context.sample_lag()
+    assert list(filter(harness.context.lag_history.samples, "abcde")) == ["a", "b", "e"]

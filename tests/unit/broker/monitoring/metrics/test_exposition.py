@@ -15,6 +15,7 @@ from prometheus_client.openmetrics.exposition import generate_latest as openmetr
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
+from odradek.broker.monitoring.metrics import exposition
 from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
 from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType
 from odradek.broker.runtime.instruments import Histogram
@@ -145,7 +146,8 @@ def test_values_keep_full_precision() -> None:
     ]
 
 
-def test_oversized_table_ends_early_and_the_next_one_is_exported() -> None:
+def test_oversized_table_ends_early_and_the_next_one_is_exported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exposition, "MIN_SIZE_LIMIT", 0)
     large = MetricSource((GAUGE,), lambda: (((str(index), "y"), (1, 2)) for index in range(100_000)))
     small, limit = MetricSource((OTHER_GAUGE,), lambda: [(("x", "y"), (1, 2))]), ResourceLimit(maximum=50_000)
     text = "".join(render_exposition([large, small], MetricsConfig(), is_openmetrics=False, size_limit=limit))

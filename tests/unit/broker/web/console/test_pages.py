@@ -332,3 +332,15 @@ async def test_static_assets_are_served(harness: StatusHarness) -> None:
         response = await get(harness, path)
         assert response.content_type.startswith(kind)
         assert response.body
+
+
+async def test_large_view_counts_as_response_memory(harness: StatusHarness) -> None:
+    limit = harness.stats.limits.responses
+    for index in range(600):
+        harness.groups.add(ConsumerGroup(str(index)))
+    await get_page(harness, "/groups")
+    limit.resize(10_000)
+    with pytest.raises(HttpError, match=limit.name):
+        await get_page(harness, "/groups")
+    await get_page(harness, "/groups/1")
+    assert (limit.used, limit.hit_count) == (0, 1)

@@ -14,11 +14,14 @@ import pytest
 from odradek.broker.api.forwarding import ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.web.console import pages
+from odradek.broker.runtime.names import shorten_name
+from odradek.broker.web.console import pages, peers
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.model import TopicRow
 from odradek.broker.web.console.peers import READERS, compute_version, decode_reply, serve_read
+from odradek.broker.web.console.readers import groups
 from odradek.broker.web.console.resources import merge_topics
+from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.protocol.messages.list_offsets import ListOffsetsRequest
 from odradek.protocol.records.builder import build_batch
@@ -90,11 +93,11 @@ def test_version_of_a_reader_changes_only_with_its_types() -> None:
 
 async def test_forwarded_request_has_the_negotiated_version(harness: StatusHarness) -> None:
     reply = SimpleNamespace(error_code=0, response_data=bytes(8))  # a correlation id and no topics
-    peers = SimpleNamespace(negotiate_version=AsyncMock(return_value=1), request=AsyncMock(return_value=reply))
-    harness.context.get_forwarder = lambda: RequestForwarder(None, peers)
+    sender = SimpleNamespace(negotiate_version=AsyncMock(return_value=1), request=AsyncMock(return_value=reply))
+    harness.context.get_forwarder = lambda: RequestForwarder(None, sender)
     client = ConsoleClient(harness.context, HttpUser("User:a", "127.0.0.1"), asyncio.to_thread, Throttles())
     assert not (await client.request(ListOffsetsRequest(), node_id=7)).topics
-    assert int.from_bytes(peers.request.call_args.args[1].request_data[2:4]) == 1
+    assert int.from_bytes(sender.request.call_args.args[1].request_data[2:4]) == 1
 
 
 def test_merged_topic_counts_the_unreported_partitions() -> None:
@@ -115,3 +118,26 @@ async def test_page_names_an_unreachable_broker(
     image = SimpleNamespace(unfenced_brokers=lambda: [SimpleNamespace(broker_id=node_id) for node_id in (1, 7)])
     monkeypatch.setattr(ConsoleClient, "image", image)
     assert b"No report from broker 7" in (await harness.pages.handle(HttpRequest(path, "", ""))).body
+
+
+async def test_list_of_groups_is_bounded_and_divided_among_tenants(
+    harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups, "MAX_LIST_BYTES", 100_000)
+    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 100_000)
+    for index in range(400):
+        harness.groups.add(ConsumerGroup(f"{index:1000}", "heavy"))
+    harness.groups.add(ConsumerGroup("last", "light"))
+    rows, error = await call(harness, "read_groups", None)
+    assert peers.ROWS_PER_CHUNK < len(rows) < 400 and rows[-1].group_id == "last" and error
+    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 1_000)
+    with pytest.raises(HttpError, match="too much"):
+        await call(harness, "read_groups", None)
+
+
+async def test_names_are_shortened_once_whichever_release_replies(harness: StatusHarness) -> None:
+    reader, name = READERS["read_group"], "".join(shorten_name("g" * 1_000))
+    harness.groups.add(ConsumerGroup(name))
+    old_reply = json.dumps(["", await reader(harness.context, HttpUser(), name)]).encode()
+    for detail in (decode_reply(reader, old_reply), await call(harness, "read_group", name)):
+        assert truncate_view(detail).group.group_id == shorten_name(name) != name

@@ -60,7 +60,7 @@ class FakeTopic:
         while self.state.count_remaining_offsets(includes_failed=False):
             self.state = self.state.resume()
             client: Any = self
-            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": asyncio.Lock()}
+            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": asyncio.Lock}
             await RecordScanner(self.state, client, RecordFilter(query), **options).run()
             if self.state.is_page_complete:
                 result.append(list(self.state.list_rows()))
@@ -200,11 +200,10 @@ async def test_scan_follows_retention_and_reports_a_failed_partition() -> None:
 
 def test_cursors_are_private_and_bounded() -> None:
     cache, state = pages.CursorCache(), ScanState(True, dict.fromkeys(range(5000), OffsetRange(0, 1, 1)))
-    cursor = cache.add("alice", state)
+    cursor = cache.add("alice", state, "alice")
     assert (cache.get("alice", cursor), cache.get("bob", cursor)) == (state, None)
-    for _ in range(pages.MAX_CURSOR_WEIGHT // 5000):
-        cache.add("bob", state)
-    assert cache.get("alice", cursor) is None
+    cursors = [cache.add("bob", state, "bob") for _ in range(pages.MAX_CURSOR_WEIGHT // 5000)]
+    assert (cache.get("alice", cursor), cache.get("bob", cursors[0])) == (state, None)
 
 
 async def test_throttled_scan_keeps_its_progress() -> None:
