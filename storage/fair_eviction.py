@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import islice
 from typing import Generic, TypeVar
 
 from odradek.storage.limits import ResourceLimit
 
 K = TypeVar("K")
+
+SAMPLED_TENANTS = 16
 
 
 class FairEvictionPolicy(Generic[K]):
@@ -20,13 +23,14 @@ class FairEvictionPolicy(Generic[K]):
     def __init__(self, limit: ResourceLimit) -> None:
         self.limit = limit
         self._tenants: dict[K, str] = {}
-        self._sizes: dict[str, OrderedDict[K, int]] = {}
+        self._sizes: OrderedDict[str, OrderedDict[K, int]] = OrderedDict()
+        self._heaviest = ""
 
     def add(self, key: K, tenant: str, size: int = 1) -> list[tuple[K, str]]:
         """Account for a new key. Return the other keys that the caller must evict, each with its tenant."""
         limit, evicted = self.limit, []
         while self._sizes and limit.used + size > limit.maximum:
-            heaviest = limit.find_heaviest_tenant()
+            heaviest = self._heaviest = self._find_heaviest(tenant)
             oldest = next(iter(self._sizes[heaviest]))
             self.remove(oldest)
             evicted.append((oldest, heaviest))
@@ -34,6 +38,14 @@ class FairEvictionPolicy(Generic[K]):
         self._sizes.setdefault(tenant, OrderedDict())[key] = size
         limit.add(size, tenant)
         return evicted
+
+    def _find_heaviest(self, adding_tenant: str) -> str:
+        """Compare the likely candidates and a rotating sample, because a client can have thousands of addresses."""
+        candidates, used = list(islice(self._sizes, SAMPLED_TENANTS)), self.limit.used_by_tenant
+        for tenant in candidates:
+            self._sizes.move_to_end(tenant)
+        candidates += (tenant for tenant in (self._heaviest, adding_tenant) if tenant in self._sizes)
+        return min(candidates, key=lambda tenant: (self.limit.available(tenant), -used.get(tenant, 0)))
 
     def touch(self, key: K) -> None:
         """Mark a key as the most recently used one. It keeps its tenant."""

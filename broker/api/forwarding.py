@@ -23,7 +23,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import ensure_task
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, get_tenant
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
@@ -103,7 +103,7 @@ class RequestForwarder:
         Raises:
             ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
         """
-        tenant = host if principal == ANONYMOUS_PRINCIPAL else principal
+        tenant = get_tenant(principal, host)
         try:
             async with timeout(TIMEOUT_S), self._slots[node_id].hold(tenant):
                 if node_id is None:

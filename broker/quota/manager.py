@@ -108,11 +108,13 @@ class QuotaSensor(Generic[StatT]):
     Args:
         stat: Tracks the usage, as a sampled rate or a token bucket.
         now_ms: Monotonic creation time in milliseconds.
+        tenant: The tenant of the first client.
     """
 
-    __slots__ = ("last_used_ms", "limit", "stat", "throttled_count", "throttled_ms")
+    __slots__ = ("last_used_ms", "limit", "stat", "tenant", "throttled_count", "throttled_ms")
 
-    def __init__(self, stat: StatT, now_ms: int) -> None:
+    def __init__(self, stat: StatT, now_ms: int, tenant: str) -> None:
+        self.tenant = tenant
         self.stat = stat
         self.limit = 0.0  # the current quota; set by get_or_create_sensor
         self.last_used_ms = now_ms
@@ -196,7 +198,7 @@ class ClientQuotaManager(Generic[StatT]):
             return None
         sensor = self._sensors.pop(quota.sensor_key, None)
         if sensor is None:
-            sensor = QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms)
+            sensor = QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms, tenant)
             self._reserve_capacity(quota.sensor_key, tenant, now_ms)
         else:
             self._eviction.touch((self, quota.sensor_key))

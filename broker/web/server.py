@@ -35,6 +35,7 @@ from odradek.broker.security.acl import (
     TOPIC_DESCRIBE,
     TRANSACTIONAL_ID_DESCRIBE,
     Permission,
+    get_tenant,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.listeners import WILDCARD_HOSTS
@@ -75,7 +76,7 @@ class HttpUser:
     @property
     def tenant(self) -> str:
         """See `RequestContext.tenant`."""
-        return self.host if self.principal == ANONYMOUS_PRINCIPAL else self.principal
+        return get_tenant(self.principal, self.host)
 
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.

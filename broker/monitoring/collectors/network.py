@@ -145,9 +145,9 @@ def _list_quotas(broker: MonitoredComponents) -> Rows[_Quota]:
     for manager in broker.client_quotas.managers:
         sensors = manager.most_throttled(manager.sensor_count)
         yield None
-        budget = FairBudget(MAX_QUOTA_SERIES, Counter(key.user for key, _ in sensors))
+        budget = FairBudget(MAX_QUOTA_SERIES, Counter(sensor.tenant for _, sensor in sensors))
         for key, sensor in sensors:
-            is_exported = budget.try_acquire(1, key.user)
+            is_exported = budget.try_acquire(1, sensor.tenant)
             yield ((manager.name, key.user, key.client_id), _Quota(sensor, now_ms)) if is_exported else None
 
 

@@ -33,3 +33,10 @@ def test_entries_and_text_are_bounded_and_one_tenant_cannot_displace_others() ->
     for index in range(1_000):
         log.add(ERROR._replace(host=str(index)), str(index))
     assert len(log.newest_first()) == request_errors.MAX_ENTRIES
+
+
+def test_heaviest_of_many_tenants_loses_its_errors() -> None:
+    log, light = RequestErrorLog(lambda: 0), [str(index) for index in range(200)]
+    for index, tenant in enumerate((*light[:100], *["heavy"] * 1_000, *light[100:])):
+        log.add(ERROR._replace(host=tenant, client_id=str(index)), tenant)
+    assert {error.host for error, _ in log.newest_first()} == {*light, "heavy"}
