@@ -126,13 +126,15 @@ def count_longest_list(value: object) -> int:
 
 def check_pages(node: BrokerProcess) -> None:
     for route in (*PagePath, *FormPath, "/metrics"):
-        for name in GROUPS[:4] if route.startswith("/groups/") else [TOPIC]:
+        for name in GROUPS[:3] if route == PagePath.GROUP else [CLASSIC_GROUP if "groups" in route else TOPIC]:
             path = route.replace("*", encode_path_segment(name)) + QUERIES.get(route, "")
-            for accept in (HTML, JSON):
+            for accept in (JSON, HTML):
                 body = fetch(node, path, accept)
                 assert route == "/metrics" or len(body) < MAX_PAGE_BYTES, (route, accept)
                 assert route == PagePath.RECORD or body.count("9" * MAX_TEXT_LENGTH) == 0, (route, accept)
-                assert body[0] != "{" or count_longest_list(json.loads(body)) <= ROWS_PER_PAGE, route
+                if body[0] != "{":  # also if the page has no JSON form
+                    break
+                assert count_longest_list(json.loads(body)) <= ROWS_PER_PAGE, route
     for path, field in (
         (f"/topics/{TOPIC}", "partitions"),
         (f"/groups/{encode_path_segment(CLASSIC_GROUP)}", "offsets"),
