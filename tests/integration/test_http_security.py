@@ -192,6 +192,28 @@ def test_a_flood_of_key_updates_closes_the_connection(
     assert response.startswith(b"HTTP/1.1 200") == is_served
 
 
+def test_connection_rate_quota_limits_password_guesses(secured: HttpsBroker, admin: RawClient) -> None:
+    host, context = "127.0.0.9", ssl.create_default_context(cadata=secured.authority.certificate_pem)
+    entry = {
+        "entity": [{"entity_type": "ip", "entity_name": host}],
+        "ops": [{"key": "connection_creation_rate", "value": 1.0, "remove": False}],
+    }
+    assert not admin.request("alter_client_quotas", 1, entries=[entry]).entries[0].error_code
+
+    def is_refused() -> bool:
+        for _ in range(15):  # uses up the quota on the Kafka port
+            socket.create_connection((secured.host, secured.port), 30, (host, 0)).close()
+        with socket.create_connection((secured.host, secured.http_port), 30, (host, 0)) as raw:
+            try:
+                context.wrap_socket(raw, server_hostname=secured.host).close()
+            except (ConnectionError, ssl.SSLEOFError):
+                return True
+        return False
+
+    eventually(is_refused)
+    assert secured.get_principal(ANN) == "User:ann"
+
+
 def test_pages_follow_acl_changes(secured: HttpsBroker, admin: RawClient) -> None:
     admin.create_topic("orders")
     assert secured.get("/topics/orders", ANN) == secured.get("/topics/missing", ANN)
