@@ -136,8 +136,7 @@ class ResourceLimit:
 
     def find_heaviest_tenant(self) -> str:
         """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
-        used = self.used_by_tenant  # decides if rounding makes tenants equal
-        return min(used, key=lambda tenant: (self.available(tenant), -used[tenant]), default=UNKNOWN_TENANT)
+        return min(self.used_by_tenant, key=self.eviction_order, default=UNKNOWN_TENANT)
 
     def list_top_tenants(self) -> list[tuple[str, int]]:
         """Return the known tenants that hold most, with their usage, for reports. Light tenants are omitted."""
