@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 
 import pytest
 
+from odradek._platform import raise_fd_limit
 from tests.support import sweeps
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.cluster import Cluster
@@ -23,7 +24,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="K
 
 SINGLE, CLUSTER, ANONYMOUS = "single", "cluster", "anonymous"
 AREAS = load_areas()
-ANONYMOUS_AREAS = ("network", "state")
 DEFAULT_LIMITS = Area()
 ROUTES_PER_FLOOD = sweeps.sized(12, full=1)
 FLOOD_PAUSE_S = sweeps.sized(1, full=0)
@@ -52,6 +52,7 @@ def deploy(request, tmp_path_factory) -> Iterator[Callable[[str, Area], Deployme
         deployment.start()
         return deployment
 
+    raise_fd_limit()  # an attacker opens over 1,000 connections
     with ExitStack() as running:
         yield start
 
@@ -61,9 +62,9 @@ def check_neighbour(deployment: Deployment) -> None:
     assert not [line for node in deployment.nodes for line in node.logged_errors()]
 
 
-def list_attacks(*, is_stored: bool) -> Iterator[tuple]:
+def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
     for mode in (SINGLE, ANONYMOUS, CLUSTER):
-        for name in ANONYMOUS_AREAS if mode == ANONYMOUS else AREAS:
+        for name in [anonymous_area] if mode == ANONYMOUS else AREAS:
             attacks = [
                 attack
                 for attack in AREAS[name].attacks
@@ -79,7 +80,7 @@ def list_attacks(*, is_stored: bool) -> Iterator[tuple]:
     ("mode", "area", "attack"),
     [
         pytest.param(mode, area, attack, id=f"{mode}-{area}-{attack.name}-{attack.limit}")
-        for mode, area, attacks in list_attacks(is_stored=False)
+        for mode, area, attacks in list_attacks(is_stored=False, anonymous_area="network")
         for attack in attacks
     ],
 )
@@ -90,7 +91,8 @@ def test_neighbour_works_while_a_limit_is_exhausted(deploy, mode, area, attack):
 
 
 @pytest.mark.parametrize(
-    ("mode", "area", "attacks"), [pytest.param(*case, id="-".join(case[:2])) for case in list_attacks(is_stored=True)]
+    ("mode", "area", "attacks"),
+    [pytest.param(*case, id="-".join(case[:2])) for case in list_attacks(is_stored=True, anonymous_area="state")],
 )
 def test_neighbour_works_beside_stored_state_also_after_a_restart(deploy, mode, area, attacks):
     deployment, owners = deploy(mode, AREAS[area]), {}

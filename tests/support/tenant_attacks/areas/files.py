@@ -1,12 +1,16 @@
-"""Attacks on the file descriptors of a broker that has few of them."""
+"""Attacks on the files and connections of a broker that has few file descriptors."""
+
+from contextlib import suppress
 
 from tests.support.broker import BrokerProcess
 from tests.support.raw_client import fetch_row, fetch_values, produce_values
-from tests.support.tenant_attacks.deployment import Tenant
+from tests.support.tenant_attacks.deployment import DISCONNECTS, Tenant
 from tests.support.tenant_attacks.neighbour import build_batch
 from tests.support.tenant_attacks.registry import Area
 
 MAX_OPEN_FILES = 400
+BROKER_RESOURCE = 4
+SET, DELETE = 0, 1
 
 
 def limit_open_files(node: BrokerProcess) -> None:
@@ -14,7 +18,7 @@ def limit_open_files(node: BrokerProcess) -> None:
     node.command = lambda: command
 
 
-AREA = Area(configure=limit_open_files)
+AREA = Area({"quota.window.num": 2}, configure=limit_open_files)
 
 
 @AREA.attack("pinned.files")
@@ -26,3 +30,29 @@ def leave_fetches_unread(attacker: Tenant, maximum: int) -> None:
         rows = [fetch_row((first + index) % count, 0) for index in range(count)]
         _, frame = client.frame("fetch", 11, **fetch_values([{"topic": topic, "partitions": rows}], version=11))
         attacker.send_unread(frame * 10)
+
+
+@AREA.attack("max.connections")
+def open_connections(attacker: Tenant, maximum: int) -> None:
+    for _ in range(maximum):
+        with suppress(*DISCONNECTS):
+            attacker.connect()
+
+
+@AREA.attack("throttled.connections", is_stranger=True)
+def exceed_the_connection_rate(attacker: Tenant, maximum: int) -> None:
+    node = attacker.deployment.leader
+    admin = attacker.enter_context(attacker.deployment.create_tenant()).connect()
+
+    def alter_rate(operation: int) -> None:
+        config = {"name": "max.connection.creation.rate", "config_operation": operation, "value": "50"}
+        resource = {"resource_type": BROKER_RESOURCE, "resource_name": str(node.node_id), "configs": [config]}
+        assert not admin.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code
+
+    def connect() -> None:
+        for _ in range(maximum):
+            attacker.open_socket(node.port).close()
+
+    alter_rate(SET)
+    attacker.callback(alter_rate, DELETE)
+    attacker.repeat(connect, pause_s=0.3)

@@ -1,4 +1,4 @@
-"""Attacks on the connections, slots and memory of the HTTP port."""
+"""Attacks on the connections, slots and memory of the HTTP port, and on the TLS handshakes of all ports."""
 
 import socket
 import ssl
@@ -8,23 +8,29 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.support.broker import BrokerProcess
 from tests.support.http_client import basic
 from tests.support.offsets import commit
+from tests.support.ports import free_port
 from tests.support.tenant_attacks.deployment import PASSWORD, TOPIC, Tenant, create_tls_context
 from tests.support.tenant_attacks.registry import Area, Evidence
 
 BODY_BYTES = 1_000_000
 
 
-def enable_https(node: BrokerProcess) -> None:
+def enable_tls(node: BrokerProcess) -> None:
     node.directory.mkdir(parents=True, exist_ok=True)
     keystore = CertificateAuthority().issue_server().write_keystore(node.directory / "http.pem")
     node.properties |= {
+        "listeners": f"PLAINTEXT://{node.bootstrap},SSL://{node.host}:{free_port()}",
+        "listener.security.protocol.map": "PLAINTEXT:SASL_PLAINTEXT,SSL:SSL",
         "odradek.http.ssl.enable": "true",
-        "listener.name.http.ssl.keystore.type": "PEM",
-        "listener.name.http.ssl.keystore.location": str(keystore),
+        "ssl.keystore.type": "PEM",
+        "ssl.keystore.location": str(keystore),
     }
 
 
-AREA = Area({"connection.failed.authentication.delay.ms": 2000}, configure=enable_https)
+AREA = Area(
+    {"connection.failed.authentication.delay.ms": 2000, "odradek.authentication.timeout.ms": 120_000},
+    configure=enable_tls,
+)
 
 
 def build_head(attacker: Tenant, line: str, body_bytes: int = 0) -> bytes:
@@ -32,6 +38,13 @@ def build_head(attacker: Tenant, line: str, body_bytes: int = 0) -> bytes:
         f"{line} HTTP/1.0\r\nAuthorization: {basic(attacker.user or 'unknown', PASSWORD)}\r\n"
         f"Sec-Fetch-Site: same-origin\r\nContent-Length: {body_bytes}\r\n\r\n"
     ).encode()
+
+
+def build_client_hello() -> bytes:
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        create_tls_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    return hello.read()
 
 
 def send_bursts(attacker: Tenant, data: bytes, count: int, *, uses_tls: bool = True) -> None:
@@ -59,10 +72,7 @@ def leave_connections_idle(attacker: Tenant, maximum: int) -> None:
 
 @AREA.attack("http.handshakes", is_stranger=True, evidence=Evidence.SLOTS)
 def abandon_handshakes(attacker: Tenant, maximum: int) -> None:
-    hello = ssl.MemoryBIO()
-    with suppress(ssl.SSLWantReadError):
-        create_tls_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
-    send_bursts(attacker, hello.read(), 50, uses_tls=False)
+    send_bursts(attacker, build_client_hello(), 50, uses_tls=False)
 
 
 @AREA.attack("http.logins", is_stranger=True, evidence=Evidence.SLOTS)
@@ -87,3 +97,12 @@ def request_pages(attacker: Tenant, maximum: int) -> None:
     commit(attacker.connect(attacker.deployment.group_coordinator), group, TOPIC, 0)
     # This page sends several Kafka requests in sequence, so it lasts for many event loop iterations.
     send_bursts(attacker, build_head(attacker, f"GET /groups/{group}/reset-offsets?strategy=latest"), 2 * maximum)
+
+
+@AREA.attack("tls.handshakes", is_stranger=True)
+def leave_handshakes_unfinished(attacker: Tenant, maximum: int) -> None:
+    port, hello = int(attacker.deployment.leader.properties["listeners"].rpartition(":")[2]), build_client_hello()
+    for _ in range(maximum + 1):
+        sock = attacker.open_socket(port)
+        sock.sendall(hello)
+        sock.recv(1)

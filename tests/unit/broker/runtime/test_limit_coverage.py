@@ -7,7 +7,6 @@ from tests.support.broker import ROOT
 from tests.support.tenant_attacks.registry import Evidence, load_areas
 
 WITHOUT_ATTACK = {
-    "tls.handshakes": "needs over 1,000 TLS connections; test_tls_transport.py exhausts a smaller limit",
     "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
 }
 WITHOUT_USAGE = {
@@ -47,6 +46,7 @@ OUTSIDE_THE_TABLE = {
     "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
     "cluster/peers/client.py:envelope_slots": "RequestForwarder divides as many slots among the tenants",
     "cluster/peers/client.py:slots": "only the batchers and the lag monitor use them, with a few requests each",
+    "remote/file_backend.py:_threads": "remote.downloads divides the reads of clients before they wait here",
     "remote/store.py:_large_uploads": BACKGROUND,
     "web/access.py:_login_turns": "a fair lock among the holders of http.logins",
     "web/server.py:turns": "a fair lock among the holders of http.connections, held for one time slice",
@@ -54,7 +54,7 @@ OUTSIDE_THE_TABLE = {
 """By file in broker/ and the first name on the line."""
 
 # A ResourceLimit without arguments limits nothing, and a FairSemaphore is bounded by its ResourceLimit.
-BOUND = re.compile(r"^ *(?!class )(?:self\.)?(\w*)\b.*(?:(?<!Fair)Semaphore\(|\bResourceLimit\((?!\)))", re.MULTILINE)
+BOUND = re.compile(r"^ *(?!class )(?:self\.)?(\w*)\b.*(?:(?<!Fair)Semaphore\(|\bResourceLimit\((?!\)))")
 
 
 def test_every_limit_has_an_attack_that_checks_the_usage_of_its_tenant():
@@ -71,6 +71,8 @@ def test_every_bound_outside_the_table_has_a_reason():
         f"{path.relative_to(package)}:{name}"
         for path in package.rglob("*.py")
         if path != package / "runtime/limits.py"
-        for name in BOUND.findall(path.read_text())
+        for line in path.read_text().splitlines()
+        if "Semaphore(" in line or "ResourceLimit(" in line
+        for name in BOUND.findall(line)
     ]
     assert sorted(found) == sorted(OUTSIDE_THE_TABLE)
