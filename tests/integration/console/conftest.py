@@ -27,6 +27,8 @@ SHARED_PROPERTIES = {
     "share.coordinator.state.topic.num.partitions": "2",
     "group.initial.rebalance.delay.ms": "0",
     "log.retention.hours": "240",
+    # The members in these tests send no heartbeats.
+    **{f"group.{kind}{bound}.session.timeout.ms": "600000" for kind in ("consumer", "share") for bound in ("", ".max")},
 }
 
 

@@ -107,8 +107,6 @@ def populate(node: BrokerProcess, stack: ExitStack) -> None:
 def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[BrokerProcess]]:
     with open_cluster_factory(tmp_path, request.getfixturevalue("postgres")) as make, ExitStack() as stack:
         properties = {"odradek.cluster.session.timeout.ms": "30000", "auto.leader.rebalance.enable": "false"}
-        for key in ("consumer.session", "consumer.max.session"):
-            properties[f"group.{key}.timeout.ms"] = "600000"
         cluster = make(SHARED_PROPERTIES | properties, size=2, start=False)
         nodes = list(cluster.brokers.values())
         for node in nodes:

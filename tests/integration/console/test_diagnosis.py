@@ -51,10 +51,6 @@ PROPERTIES = {
     "group.share.record.lock.duration.ms": str(SESSION_TIMEOUT_MS),
     "transaction.partition.verification.enable": "false",  # lets a transaction hang
     "transaction.max.timeout.ms": "900000",
-    "group.consumer.max.session.timeout.ms": str(SESSION_TIMEOUT_MS),
-    "group.consumer.session.timeout.ms": str(SESSION_TIMEOUT_MS),
-    "group.share.max.session.timeout.ms": str(SESSION_TIMEOUT_MS),
-    "group.share.session.timeout.ms": str(SESSION_TIMEOUT_MS),
     "odradek.cluster.session.timeout.ms": "20000",
 }
 RECORD_COUNT = 10
