@@ -100,7 +100,10 @@ class AioClient(TransformClient):
         self._call(self._producer.abort)
 
     def rewind(self) -> None:
-        self._call(self._consumer.call, self._consumer.native.seek_to_committed)
+        call, consumer = self._consumer.call, self._consumer.native
+        for partition, committed in self._call(call, consumer.seek_to_committed).items():
+            if committed is None or committed <= 0:  # aiokafka keeps the position, which would skip the aborted input
+                self._call(call, consumer.seek_to_beginning, partition)
         self.on_position_reset(self._consumer.assignment())
 
     def close(self) -> None:
