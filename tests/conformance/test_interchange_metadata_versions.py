@@ -24,7 +24,7 @@ pytestmark = pytest.mark.jvm
 
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",
-    "broker.session.timeout.ms": "1000",
+    "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "200",
 }
 CORDONED = "cordoned.log.dirs"

@@ -39,7 +39,7 @@ PROPERTIES = {
     "log.initial.task.delay.ms": "0",
     "log.segment.delete.delay.ms": "500",
     "log.cleaner.dedupe.buffer.size": "4194304",
-    "broker.session.timeout.ms": "1000",
+    "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "200",
 }
 BROKER_TYPES = {"Kafka": KafkaProcess, "Odradek": BrokerProcess}
