@@ -26,7 +26,7 @@ SINGLE, CLUSTER, ANONYMOUS = "single", "cluster", "anonymous"
 AREAS = load_areas()
 DEFAULT_LIMITS = Area()
 ROUTES_PER_FLOOD = sweeps.sized(12, full=1)
-FLOOD_PAUSE_S = sweeps.sized(1, full=0)
+FLOOD_PAUSE_S = sweeps.sized(0.25, full=0)
 """Between the bursts on a connection. An uninterrupted flood would starve the other tests."""
 
 

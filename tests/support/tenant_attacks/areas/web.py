@@ -21,6 +21,7 @@ def enable_tls(node: BrokerProcess) -> None:
     node.properties |= {
         "listeners": f"PLAINTEXT://{node.bootstrap},SSL://{node.host}:{free_port()}",
         "listener.security.protocol.map": "PLAINTEXT:SASL_PLAINTEXT,SSL:SSL",
+        "odradek.authentication.timeout.ms": "120000",
         "odradek.http.ssl.enable": "true",
         "ssl.keystore.type": "PEM",
         "ssl.keystore.location": str(keystore),
@@ -28,7 +29,7 @@ def enable_tls(node: BrokerProcess) -> None:
 
 
 AREA = Area(
-    {"connection.failed.authentication.delay.ms": 2000, "odradek.authentication.timeout.ms": 120_000},
+    {"connection.failed.authentication.delay.ms": 2000},
     configure=enable_tls,
 )
 
