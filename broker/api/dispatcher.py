@@ -282,6 +282,11 @@ class _DispatchedRequest(PendingRequest):
         self._slots = slots
         await self._handle_with_slot(partial(self._handle_decoded, request, size))
 
+    async def continue_listing(self, continuation: Coroutine[Any, Any, None]) -> None:
+        """Run the rest of a suspended `handle_listing`."""
+        self.is_awaiting_task = False
+        await continuation
+
     async def _handle_with_slot(self, handle: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         await self._acquire_slot(self._dispatcher.request_backlog)
         try:
@@ -361,6 +366,7 @@ class _DispatchedRequest(PendingRequest):
 
     async def await_handler(self, handler: Coroutine[Any, Any, Any]) -> None:
         """Run a suspended handler to its end."""
+        self.is_awaiting_task = False
         if not self._entry.route.is_pipelined:  # Produce uses the run queue itself
             handler = run_in_turns(handler, self._wait_for_turn)
         try:
@@ -423,7 +429,8 @@ def _start_listing(
         return pending
     is_done, continuation = start_inline(handler)
     if not is_done:
-        pending.handler = continuation
+        pending.handler = pending.continue_listing(continuation)
+        pending.is_awaiting_task = True
     outcome = pending.outcome
     if isinstance(outcome, Exception):
         raise CloseConnection(str(outcome))
@@ -559,6 +566,7 @@ class RequestDispatcher:
             if not is_done:
                 pending = _DispatchedRequest(entry, context, started_ns, self)
                 pending.handler = pending.await_handler(result)
+                pending.is_awaiting_task = True
                 return pending
         if isinstance(result, DelayedOperation):
             pending = _DispatchedRequest(entry, context, started_ns, self)

@@ -83,6 +83,7 @@ class PendingRequest:
     Attributes:
         context: The request's context.
         handler: The rest of a suspended handler, which the connection runs in a task. It calls `delay` or `finish`.
+        is_awaiting_task: Whether the handler has suspended, and its task has not started yet.
         waiter: The handler's task or the delayed operation.
         is_pipelined: Whether later requests of the same API may be processed.
         outcome: The response buffers, the reason to close the connection, or None while waiting.
@@ -90,11 +91,21 @@ class PendingRequest:
         connection: Set when the connection queues the request.
     """
 
-    __slots__ = ("connection", "context", "handler", "is_pipelined", "outcome", "size_bytes", "waiter")
+    __slots__ = (
+        "connection",
+        "context",
+        "handler",
+        "is_awaiting_task",
+        "is_pipelined",
+        "outcome",
+        "size_bytes",
+        "waiter",
+    )
 
     def __init__(self, context: RequestContext) -> None:
         self.context = context
         self.handler: Coroutine[Any, Any, None] | None = None
+        self.is_awaiting_task = False
         self.waiter: Cancellable | None = None
         self.is_pipelined = False
         self.outcome: list[Any] | Exception | None = None
@@ -129,7 +140,12 @@ class PendingRequest:
             for buffer in self.outcome:
                 release_if_region(buffer)
         elif self.waiter is not None and not self.survives_disconnect:
-            self.waiter.cancel()
+            if self.is_awaiting_task:
+                # A task that is cancelled before it starts never reaches the handler, which would keep its slots and
+                # locks. The task's first step only takes over the handler's wait.
+                asyncio.get_running_loop().call_soon(self.waiter.cancel)
+            else:
+                self.waiter.cancel()
             self.waiter = None
 
 

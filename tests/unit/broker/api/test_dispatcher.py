@@ -589,3 +589,14 @@ def test_recorded_errors_per_response_are_bounded() -> None:
     )
     errors = read_request_errors(DispatcherHarness(codec=codec), LIST_GROUPS_V0)
     assert errors == [(16, 3, f"t{index}", "", "app") for index in range(MAX_ERROR_SAMPLES)]
+
+
+@pytest.mark.parametrize("is_listing", [False, True])
+async def test_disconnect_cancels_a_suspended_handler_whose_task_has_not_started(is_listing: bool) -> None:
+    harness = DispatcherHarness(is_listing=is_listing)
+    harness.gate = asyncio.get_running_loop().create_future()
+    pending = harness.run(LIST_GROUPS_V0)
+    task = pending.waiter = asyncio.create_task(pending.handler)
+    pending.abandon()
+    await asyncio.wait([task])
+    assert harness.gate.cancelled()
