@@ -16,6 +16,10 @@ CLASSPATH := build/jvm-classpath.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
+UV_VERSION := 0.13.15
+UV := build/uv-$(UV_VERSION)/bin/uv
+LOWEST_VENV := build/lowest
+LOWEST_STAMP := $(LOWEST_VENV)/.installed
 
 # The first supported interpreter on PATH. Override with `make PYTHON=/path/to/python3.12 setup`.
 PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
@@ -33,6 +37,12 @@ EXTENDED := slow or jvm or browser or image or external
 CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transactions kafka_python kcat \
 	verifiable_clients,tests/conformance/test_$(name).py) \
 	'tests/conformance/test_secure_clients.py::test_round_trip[franz-go-SCRAM-SHA-256]'
+# The default selection of `make test-lowest`, which uses every runtime dependency.
+LOWEST_SAMPLE := $(addprefix tests/unit/protocol/,codec/test_schema.py records/test_compression.py records/test_crc.py) \
+	$(addprefix tests/unit/broker/,api/telemetry/test_otlp.py api/telemetry/test_subscriptions.py \
+		coordinator/group/consumer/test_metadata_hash.py monitoring/metrics/test_exposition.py \
+		security/test_oauth.py security/test_principal.py security/test_tls.py tools/cli/test_progress.py) \
+	tests/integration/test_http_security.py tests/integration/cluster/test_write_path.py
 ROUNDS ?= 1
 PACKAGES := broker protocol storage config src
 BUILDER ?= docker
@@ -47,7 +57,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations
+	test-upgrade record-migrations test-lowest lock
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -62,6 +72,8 @@ help:
 	@echo "make test-extended     run the slow tests and those that need Java, Chromium, root or other tools"
 	@echo "make test-cluster      run all stock-client conformance tests against three brokers"
 	@echo "make test-upgrade      upgrade three brokers of the previous release under load; needs the Git history"
+	@echo "make test-lowest       run a sample of the tests, or T=..., with the lowest versions that pyproject.toml allows"
+	@echo "make lock              regenerate the image's lock files after changing a dependency"
 	@echo "make record-migrations record the checksums of the cluster's schema migrations after adding one"
 	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
 	@echo "make test-all          run test and test-extended with every sweep at its full size"
@@ -112,6 +124,31 @@ $(BENCH_STAMP): requirements-bench.lock | dev
 $(FUZZ_STAMP): requirements-fuzz.lock | dev
 	@$(PIP) install --quiet --no-deps -r requirements-fuzz.lock
 	@touch $@
+
+# $(call read_pyproject,TABLE,KEY) prints a list, one item per line.
+read_pyproject = $(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["$(1)"]["$(2)"], sep="\n")'
+site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+
+# Holds only the declared dependencies. The project and all other packages come from $(VENV), later on the path.
+$(LOWEST_STAMP): $(DEV_STAMP)
+	@$(BIN)/python -m venv --clear --without-pip $(@D)
+	@$(call read_pyproject,project,dependencies) | sed 's/>=/==/' > $(@D)/requirements.txt
+	@$(PIP) --python $(@D)/bin/python install --quiet --no-deps --no-compile -r $(@D)/requirements.txt
+	@echo "import site; site.addsitedir('$(call site_packages,$(VENV))')" > "$(call site_packages,$(@D))/dev.pth"
+	@sed 's|/$(BIN)/python|/$(@D)/bin/python|' $(BIN)/odradek > $(@D)/bin/odradek && chmod +x $(@D)/bin/odradek
+	@$(@D)/bin/python -m pip check
+	@touch $@
+
+$(UV): | $(RUNTIME_STAMP)
+	@$(PIP) install --quiet --target build/uv-$(UV_VERSION) uv==$(UV_VERSION)
+
+# The image's lock files add hashes to the pinned versions. Other installations do not check hashes, because their
+# platform may need wheels from another source. Only Windows needs colorama.
+COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 --constraints requirements-build.lock \
+	--only-binary :all: --generate-hashes --no-annotate --no-emit-package colorama --custom-compile-command 'make lock'
+lock: $(UV)
+	$(call read_pyproject,project,dependencies) | $(COMPILE_LOCK) --output-file docker/requirements.lock
+	$(call read_pyproject,build-system,requires) | $(COMPILE_LOCK) --output-file docker/requirements-build.lock
 
 # New tools or a new build script can generate different code from the same sources.
 $(BUILD_TOOLS_STAMP): $(RUNTIME_STAMP) setup.py src/odradek/_compiled.py | $(PROJECT_STAMP)
@@ -166,6 +203,10 @@ test-cluster: setup dev jvm
 
 test-upgrade: dev jvm
 	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
+
+test-lowest: T = $(LOWEST_SAMPLE)
+test-lowest: $(LOWEST_STAMP)
+	ODRADEK_PURE=1 $(subst $(BIN),$(LOWEST_VENV)/bin,$(PYTEST)) $(T)
 
 record-migrations:
 	cd broker/cluster/migrations && $$(command -v sha256sum || echo shasum -a 256) *.sql \

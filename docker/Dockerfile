@@ -10,11 +10,13 @@ RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         binutils ca-certificates gcc libc6-dev python3-dev python3-venv >/dev/null
 WORKDIR /src
-COPY requirements.lock requirements-build.lock ./
-RUN python3 -m venv /opt/build \
-    && /opt/build/bin/pip install --no-cache-dir --quiet --no-deps -r requirements-build.lock \
+COPY docker/requirements.lock docker/requirements-build.lock ./
+# Install only wheels, because building a source distribution would download tools without checking their hashes.
+RUN export PIP_REQUIRE_HASHES=1 PIP_ONLY_BINARY=:all: \
+    && python3 -m venv /opt/build \
+    && /opt/build/bin/pip install --no-cache-dir --quiet -r requirements.lock -r requirements-build.lock \
     && python3 -m venv --without-pip /opt/odradek \
-    && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-deps \
+    && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile \
         -r requirements.lock
 COPY pyproject.toml setup.py README.md ./
 COPY broker broker
@@ -23,10 +25,9 @@ COPY protocol protocol
 COPY storage storage
 COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
-RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-deps --no-build-isolation . \
-    && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-deps \
+RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
+    && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
-    && /opt/build/bin/pip --python /opt/odradek/bin/python uninstall --quiet --yes setuptools \
     && rm -r /opt/odradek/lib/python3*/site-packages/Cryptodome/SelfTest \
         /opt/odradek/lib/python3*/site-packages/tornado/test /opt/odradek/lib/python3*/site-packages/asyncpg/_testbase \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' \) -delete \

@@ -94,10 +94,7 @@ def ensure_built() -> str:
 
 def _hash_build_context() -> str:
     """Hash the image's input files."""
-    paths = [
-        ROOT / name
-        for name in ("Makefile", "setup.py", "pyproject.toml", "requirements.lock", "requirements-build.lock")
-    ]
+    paths = [ROOT / name for name in ("Makefile", "setup.py", "pyproject.toml")]
     paths += [path for path in (ROOT / "docker").iterdir() if path.is_file()]
     for package in ("broker", "config", "src", "protocol", "storage"):
         paths += (path for path in (ROOT / package).rglob("*") if path.suffix in SOURCE_SUFFIXES)
