@@ -139,12 +139,13 @@ class TlsTransport:
         try:
             async with timeout(self._acceptor.timeout_ms / 1000) as deadline:
                 await self._negotiate(lambda: listener, deadline, first_steps)
-        except ssl.SSLError:
-            with suppress(OSError):
-                self.socket.send(self._ssl.read_output())
+        except BaseException as failure:
+            if isinstance(failure, ssl.SSLError):
+                with suppress(OSError):
+                    self.socket.send(self._ssl.read_output())
+            self._discard_openssl_state()
             raise
-        finally:
-            self._acceptor.handshakes.remove(self)
+        self._acceptor.handshakes.remove(self)
         return self._ssl.get_client_certificate()
 
     async def _run_handshake(self, connection: Connection) -> None:
@@ -166,6 +167,7 @@ class TlsTransport:
                 with suppress(OSError):
                     self.socket.send(self._ssl.read_output())
                 self._discard_openssl_state()
+                failure.__traceback__ = None  # it would keep the session during the delay
                 await asyncio.sleep(acceptor.failure_delay_ms / 1000)
         else:
             self._is_at_eof = False
@@ -175,13 +177,17 @@ class TlsTransport:
             connection.complete_handshake()
         finally:
             acceptor.handshakes.remove(self)
+            if self._is_at_eof:
+                self._discard_openssl_state()
             self._handshake = None
             if self.socket.fileno() >= 0:
                 self.set_reader(self._reader)
 
     def _discard_openssl_state(self) -> None:
+        """Free the session now. The garbage collector does not see its size, and rarely scans frozen objects."""
         self._acceptor.handshakes.remove(self)
         vars(self).pop("_ssl", None)
+        vars(self).pop("_deadline", None)  # it refers to the task, whose exception refers to this transport
 
     async def _negotiate(
         self,
@@ -256,23 +262,27 @@ class TlsTransport:
 
     async def _run_step(self) -> bool:
         """Process the received handshake records in the executor, and return whether the handshake is complete."""
-        data = self._ciphertext
+        session, data = self._ssl, self._ciphertext
 
         def step() -> tuple[bool, int] | ssl.SSLError:
             position = 0
             while end := _find_record_end(data, position):
                 try:
-                    if self._ssl.continue_handshake(data[position:end]):
+                    if session.continue_handshake(data[position:end]):
                         return True, end
                 except ssl.SSLError as error:  # if it were raised after a disconnect, the executor would log an error
-                    return error
+                    error.__context__ = None
+                    return error.with_traceback(None)  # the worker's frames would form a cycle with the session
                 position = end
             return False, position
 
         async with self._acceptor.steps.hold(self._tenant):
             outcome = await self._acceptor.run_in_executor(step)
         if isinstance(outcome, ssl.SSLError):
-            raise outcome
+            try:
+                raise outcome
+            finally:
+                del outcome  # its traceback refers to this frame
         is_complete, consumed_bytes = outcome
         self._set_ciphertext(memoryview(bytes(data[consumed_bytes:])))
         return is_complete

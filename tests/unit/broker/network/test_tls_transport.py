@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import socket
 import ssl
 import time
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,10 +22,11 @@ from odradek.broker.network import tls_transport
 from odradek.broker.network.connection import Connection, ConnectionResources
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.tls_transport import MAX_CONTROL_RECORDS, TlsAcceptor
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.tls import create_client_context
-from odradek.broker.security.tls_server import create_server_context
+from odradek.broker.security.tls_server import ServerContext, TlsSession, create_server_context
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
@@ -290,6 +294,35 @@ async def test_a_malformed_handshake_is_not_a_failure_of_the_executor(server: Se
     await client.send_raw(b"\x16" + bytes(100))
     await wait_until(lambda: client.connection.closed)
     assert [call.exception() for call in calls] == [None]
+
+
+@pytest.mark.parametrize("ending", ["forged record", "disconnect", "close"])
+async def test_a_failed_handshake_is_freed_without_garbage_collection(
+    server: Server, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    sessions: weakref.WeakSet[TlsSession] = weakref.WeakSet()
+
+    def create_session(context: ServerContext) -> TlsSession:
+        sessions.add(session := TlsSession(context))
+        return session
+
+    monkeypatch.setattr(tls_transport, "TlsSession", create_session)
+    executors = Executors()
+    server.acceptor.run_in_executor = partial(executors.run_io, "handshakes")
+    server.acceptor.failure_delay_ms = 3_600_000
+    gc.disable()
+    try:
+        client = Client(server)
+        await client.send_hello()
+        assert sessions
+        if ending == "forged record":
+            await client.send_raw(b"\x17\x03\x03\x00\x20" + bytes(32))
+        else:
+            (client.socket if ending == "disconnect" else client.connection).close()
+        await wait_until(lambda: not sessions)
+    finally:
+        gc.enable()
+        executors.close()
 
 
 async def queue_hello(server: Server) -> Client:
