@@ -28,9 +28,14 @@ class FairQueue(Generic[T]):
     def __len__(self) -> int:
         return len(self._heap)
 
+    def has_sender(self, sender: Hashable) -> bool:
+        """Return whether a sender has queued items."""
+        return sender in self._last_rounds
+
     def append(self, item: T, senders: tuple[Hashable, ...]) -> None:
         """Queue an item behind the earlier items of its senders. Without senders, it follows all earlier items."""
-        number = self._heap[0].round if self._heap and senders else self._max_round
+        # The current round is closed. Otherwise senders that keep returning could prevent it from ever ending.
+        number = self._heap[0].round + 1 if self._heap and senders else self._max_round
         for sender in senders:
             number = max(number, self._last_rounds.get(sender, -1) + 1)
         for sender in senders:

@@ -159,10 +159,12 @@ class CoordinatorOperation(Generic[S]):
         # Monotonic enqueue time, or None if the operation ran immediately.
         self.enqueued_at_ms: float | None = None
 
-    def list_senders(self) -> tuple[Hashable, ...]:
+    def list_senders(self, queue: FairQueue[CoordinatorOperation[S]]) -> tuple[Hashable, ...]:
         """Return the tenant and producer whose earlier operations this one must follow. See `FairQueue.append`."""
         if self.marker is not None:
-            return (UNKNOWN_TENANT, self.marker.producer_id)
+            # Markers share one turn, but a marker that waits for a tenant's backlog must not delay the others.
+            producer_id = self.marker.producer_id
+            return (producer_id,) if queue.has_sender(producer_id) else (UNKNOWN_TENANT, producer_id)
         if self.transaction is not None:
             return (self.tenant, self.transaction.producer_id)
         return (self.tenant,) if self.is_awaited else ()
@@ -901,7 +903,7 @@ class CoordinatorRuntime(Generic[S]):
             if not limit.try_acquire(operation.size_bytes, operation.tenant):
                 raise CoordinatorNotAvailable(limit.describe_hit(operation.tenant))
             operation.charged_limit = limit
-        context.queue.append(operation, operation.list_senders())
+        context.queue.append(operation, operation.list_senders(context.queue))
         if context.is_busy:
             operation.enqueued_at_ms = self._monotonic_ms()
             return operation.future()

@@ -11,6 +11,8 @@ from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeat
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.runtime.fair_queue import FairQueue
 from odradek.broker.coordinator.runtime.regex import compile_regex
+from odradek.broker.coordinator.runtime.runtime import CoordinatorOperation, TransactionalWrite, noop_command
+from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription
@@ -127,7 +129,28 @@ def test_queue_serves_senders_in_turn_and_keeps_an_item_without_senders_behind_e
     queue.append("c1", ("c",))
     assert queue.remove_where("b2".__eq__) == ["b2"]
     queue.append("ac", ("a", "c"))
-    assert [queue.popleft() for _ in range(len(queue))] == ["b1", "c1", "a2", "a3", "0", "ac"]
+    assert [queue.popleft() for _ in range(len(queue))] == ["a2", "b1", "a3", "0", "c1", "ac"]
+
+
+def test_returning_senders_cannot_starve_a_sender_with_several_items():
+    queue, served = FairQueue(), []
+    for sender in "aaabcd":
+        queue.append(sender, (sender,))
+    for _ in range(20):
+        served.append(sender := queue.popleft())
+        if sender != "a":
+            queue.append(sender, (sender,))
+    assert served.count("a") == 3
+
+
+def test_marker_waits_only_for_the_backlog_of_its_own_producer():
+    queue, write = FairQueue(), TransactionalWrite(1, 0, None)
+    backlog = [CoordinatorOperation(noop_command, transaction=write, tenant="a") for _ in range(10)]
+    own, other = (CoordinatorOperation(noop_command, marker=TransactionMarker(pid, 0, True, 0, 2)) for pid in (1, 2))
+    for operation in (*backlog, own, other):
+        queue.append(operation, operation.list_senders(queue))
+    served = [queue.popleft() for _ in range(len(queue))]
+    assert served[-1] is own and other in served[:3]
 
 
 def test_regex_cannot_capture_many_groups():
