@@ -26,7 +26,6 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.limits import UNKNOWN_TENANT
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +79,6 @@ class OffsetMetadataManager:
         # Modified only during replay.
         self._offsets_by_group: dict[str, TopicOffsets] = {}
         self._pending_by_producer: dict[int, dict[OffsetKey, CommittedOffset]] = {}
-        self._pending_senders: dict[int, dict[OffsetKey, str]] = {}  # the tenant that holds each pending offset
         self._open_transactions_by_group: dict[str, set[int]] = {}
 
     # -- reading ----------------------------------------------------------------------------------------------------
@@ -187,11 +185,9 @@ class OffsetMetadataManager:
 
     def measure_pending(self, limits: ResourceLimits) -> Iterator[Usage]:
         """Yield the estimated memory of the pending offsets, and the growth that their commit will cause."""
-        for producer_id, pending in list(self._pending_by_producer.items()):
-            for key, sender in self._pending_senders.get(producer_id, {}).copy().items():
-                committed = pending.get(key)
-                if committed is None:
-                    continue
+        for pending in list(self._pending_by_producer.values()):
+            for key, committed in pending.copy().items():
+                sender = committed.sender
                 yield limits.open_transactions, pending_offset_bytes(key.group_id, committed.metadata), sender
                 existing = self.get_group_offsets(key.group_id).get(key.topic, {}).get(key.partition)
                 previous_size = 0 if existing is None else _offset_bytes(existing.metadata)
@@ -253,25 +249,20 @@ class OffsetMetadataManager:
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
-    def replay(
-        self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int, sender: str = UNKNOWN_TENANT
-    ) -> None:
+    def replay(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
         """Apply an offset commit record or its tombstone.
 
         Args:
             key: The group and partition.
             committed: The offset, or None for a tombstone, which also removes the key's pending transactional offsets.
             producer_id: The producer whose transaction must commit before the offset takes effect, or -1.
-            sender: The tenant that holds the offset while it is pending.
         """
         if committed is None:
             self._remove(key)
             for open_producer_id in self._open_transactions_by_group.get(key.group_id, ()):
                 self._pending_by_producer[open_producer_id].pop(key, None)
-                self._pending_senders[open_producer_id].pop(key, None)
         elif producer_id >= 0:
             self._pending_by_producer.setdefault(producer_id, {})[key] = committed
-            self._pending_senders.setdefault(producer_id, {})[key] = sender
             self._open_transactions_by_group.setdefault(key.group_id, set()).add(producer_id)
         else:
             group_id, topic, partition = key
@@ -285,7 +276,6 @@ class OffsetMetadataManager:
         pending = self._pending_by_producer.pop(producer_id, None)
         if pending is None:
             return
-        del self._pending_senders[producer_id]
         for group_id in [
             g for g, producer_ids in self._open_transactions_by_group.items() if producer_id in producer_ids
         ]:
@@ -388,7 +378,7 @@ def expired_offsets(
         if group.is_subscribed_to(topic) and not group.is_empty:
             continue
         for partition, committed in partitions.items():
-            override_ms = tenant_retention_ms.get(committed.tenant)
+            override_ms = tenant_retention_ms.get(committed.sender)
             is_evicted = override_ms is not None and is_offset_expired(
                 group, committed._replace(expire_timestamp_ms=NO_TIMESTAMP), now_ms=now_ms, retention_ms=override_ms
             )

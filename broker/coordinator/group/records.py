@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
+from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
@@ -61,6 +62,7 @@ class CommittedOffset(NamedTuple):
     """A committed offset and its metadata.
 
     `record_offset` is the offset of the commit record in `__consumer_offsets`, or -1 until that record is written.
+    `tenant` holds the offset, and `sender` has committed it. They differ if the sender had used up its share.
     """
 
     offset: int
@@ -70,6 +72,7 @@ class CommittedOffset(NamedTuple):
     expire_timestamp_ms: int = NO_TIMESTAMP
     topic_id: bytes = ZERO_UUID
     tenant: str = UNKNOWN_TENANT
+    sender: str = UNKNOWN_TENANT
     record_offset: int = NO_RECORD_OFFSET
 
 
@@ -80,9 +83,9 @@ class ParsedOffset(NamedTuple):
     committed: CommittedOffset
 
 
-def offset_record(key: OffsetKey, committed: CommittedOffset, sender: str = UNKNOWN_TENANT) -> CoordinatorRecord:
+def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorRecord:
     """Build an offset commit record. Its tenants are the offset's holder and the sender, which holds a pending copy."""
-    tenants = (committed.tenant, sender)
+    tenants = (committed.tenant, committed.sender)
     if committed.expire_timestamp_ms == NO_TIMESTAMP:
         parsed = _new_tuple(ParsedOffset, (key, committed))
         return _new_tuple(
@@ -102,7 +105,7 @@ def offset_record(key: OffsetKey, committed: CommittedOffset, sender: str = UNKN
 
 def _encode_offset_value(committed: CommittedOffset) -> bytes:
     """Encode an OffsetCommitValue at OFFSET_VALUE_VERSION, ten times faster than the generic codec."""
-    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _ = committed
+    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _, _ = committed
     tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
     if not metadata:
         return (
@@ -162,7 +165,7 @@ def _read_string(data: bytes, position: int) -> tuple[str, int]:
     return data[position + 2 : end].decode(), end
 
 
-def parse_offset_value(value: bytes, *, record_offset: int, tenant: str = UNKNOWN_TENANT) -> CommittedOffset:
+def parse_offset_value(value: bytes, *, record_offset: int, tenants: tuple[str, ...] = NO_TENANTS) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
     version = parse_type_or_version(value)
     # Nearly all values have the layout of _OFFSET_VALUE_WITHOUT_METADATA, which needs no generic decoding.
@@ -181,7 +184,8 @@ def parse_offset_value(value: bytes, *, record_offset: int, tenant: str = UNKNOW
         timestamp_ms,
         expiry_ms,
         _intern_topic_id(topic_id),
-        tenant,
+        tenants[0],
+        tenants[-1],
         record_offset,
     )
     return _new_tuple(CommittedOffset, fields)

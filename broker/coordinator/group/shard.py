@@ -298,9 +298,7 @@ class GroupCoordinatorShard:
                 self._consumer_replayer.apply_parsed(parsed, record.tenants)
                 return
             key, committed = parsed
-            self._replay_offset(
-                key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id, record.tenants[-1]
-            )
+            self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)
             return
         record_type = parse_type_or_version(record.key)
         if record_type in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
@@ -308,9 +306,8 @@ class GroupCoordinatorShard:
             value = record.value
             self._replay_offset(
                 key,
-                None if value is None else parse_offset_value(value, record_offset=offset, tenant=record.tenants[0]),
+                None if value is None else parse_offset_value(value, record_offset=offset, tenants=record.tenants),
                 producer_id,
-                record.tenants[-1],
             )
         elif record_type == GROUP_TYPE:
             group_id = parse_group_key(record.key)
@@ -336,8 +333,8 @@ class GroupCoordinatorShard:
         elif record_type in SHARE_GROUP_RECORD_TYPES:
             self.share_manager.replay(record)
 
-    def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int, sender: str) -> None:
-        self.offsets.replay(key, committed, producer_id, sender)
+    def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
+        self.offsets.replay(key, committed, producer_id)
         group_id = key.group_id
         if group_id not in self.classic_groups and group_id not in self.consumer_groups and committed is not None:
             self.classic_groups[group_id] = self._rebalancer.new_group(group_id, committed.tenant)
@@ -561,9 +558,19 @@ class GroupCoordinatorShard:
                 previous_topic = topic
                 committed = _new_tuple(
                     CommittedOffset,
-                    (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, holder, NO_RECORD_OFFSET),
+                    (
+                        offset,
+                        leader_epoch,
+                        metadata,
+                        now_ms,
+                        expire_timestamp_ms,
+                        topic_id,
+                        holder,
+                        sender,
+                        NO_RECORD_OFFSET,
+                    ),
                 )
-                records.append(offset_record(key, committed, sender))
+                records.append(offset_record(key, committed))
             if records and self.find_group(group_id) is None:
                 admit_group(admission, group_id)
             if is_transactional and records:

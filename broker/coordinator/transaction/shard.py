@@ -312,7 +312,7 @@ class TransactionShard:
             for key, metadata in self.transactions.items()
             if key not in self._ids_being_written
             and rules.is_expired(
-                metadata, now_ms=now_ms, expiration_ms=tenant_retention_ms.get(metadata.tenant, expiration_ms)
+                metadata, now_ms=now_ms, expiration_ms=tenant_retention_ms.get(metadata.producer_tenant, expiration_ms)
             )
         ]
         self._ids_being_written.update(expired_ids)

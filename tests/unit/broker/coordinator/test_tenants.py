@@ -157,3 +157,16 @@ def test_regex_cannot_capture_many_groups():
     assert compile_regex("(.?)" * 100, "regex").groups == 0
     with pytest.raises(CoordinatorError):
         compile_regex("".join(f"(?P<g{index}>.?)" for index in range(100)), "regex")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_retention_of_the_holder_keeps_an_offset_that_another_tenant_has_committed(restarts):
+    rig = GroupRig()
+    for partition in (0, 1):
+        await commit(rig, "a", partition=partition)
+    rig.limits.offsets.resize(1)
+    await commit(rig, "b")
+    if restarts:
+        rig = rig.restarted()
+    await rig.coordinator.expire_tenants({"a": 0})
+    assert list(rig.coordinator.committed_offsets("g")["t"]) == [0]

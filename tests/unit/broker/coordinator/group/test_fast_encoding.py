@@ -47,7 +47,7 @@ def test_offset_record_matches_codec(key: OffsetKey, committed: CommittedOffset)
     assert record.value == b"\x00\x04" + encode_bytes(value, 4)
     assert record.parsed == (
         parse_offset_key(record.key),
-        parse_offset_value(record.value, record_offset=committed.record_offset, tenant=record.tenants[0]),
+        parse_offset_value(record.value, record_offset=committed.record_offset, tenants=record.tenants),
     )
 
 
