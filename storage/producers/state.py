@@ -115,6 +115,7 @@ class ProducerStateEntry:
         "last_timestamp",
         "producer_epoch",
         "producer_id",
+        "sender",
         "tenant",
     )
 
@@ -128,6 +129,7 @@ class ProducerStateEntry:
     ) -> None:
         self.producer_id = producer_id
         self.tenant = UNKNOWN_TENANT  # snapshots have Kafka's format and do not store it
+        self.sender = UNKNOWN_TENANT  # the tenant of the latest batch, whose retention applies
         # Written by every append and marker of this producer.
         self.producer_epoch = producer_epoch
         self.coordinator_epoch = coordinator_epoch
@@ -286,7 +288,7 @@ class ProducerStateManager:
     def _add_entry(self, producer_id: int, tenant: str) -> ProducerStateEntry:
         entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
         guard = self.verifications.guards.get(producer_id)
-        entry.tenant = tenant if guard is None else guard.tenant
+        entry.tenant = entry.sender = tenant if guard is None else guard.tenant
         return entry
 
     def _should_remember_marker(self, producer_id: int) -> bool:
@@ -461,6 +463,10 @@ class ProducerStateManager:
         if entry is None:
             entry = self._add_entry(producer_id, tenant)
             self.verifications.invalidate(producer_id)
+        elif tenant:
+            entry.sender = tenant
+            if not entry.tenant:  # otherwise a tenant could keep its producers, and get a new share after each restart
+                entry.tenant = tenant
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)
@@ -676,7 +682,7 @@ class ProducerStateManager:
         expired_ids = [
             key
             for key, entry in self.producers.items()
-            if _is_expired(entry, now_ms, overrides.get(entry.tenant, self.expiration_ms))
+            if _is_expired(entry, now_ms, overrides.get(entry.sender, self.expiration_ms))
         ]
         for producer_id in expired_ids:
             del self.producers[producer_id]

@@ -272,3 +272,12 @@ def test_markers_of_producers_without_records_cannot_exhaust_the_limit(log):
     for pid in range(100):
         log.end_transaction(pid=pid)
     assert log.state.count == log.state.limit.used == 50
+
+
+def test_loaded_producer_counts_towards_its_first_sender_and_expires_with_its_last(log):
+    log.state.load([ProducerStateEntry(PID, last_timestamp=0)], offset=0, now_ms=0)
+    for offset, tenant in enumerate("ab"):
+        batch = build_batch([(b"k", b"v")], timestamp=0, producer_id=PID, producer_epoch=0, base_sequence=offset)
+        log.state.append_at(parse_header(batch), offset, tenant)
+    assert log.state.measure() == {"a": 1}
+    assert [log.state.remove_expired(1, {tenant: 0}) for tenant in "ab"] == [0, 1]
