@@ -29,7 +29,7 @@ _BROKER_METRICS = (
 
 
 def broker_sources(broker: MonitoredComponents) -> Iterator[MetricSource]:
-    """Yield the sources of a broker's metrics, in the order in which `/metrics` lists them."""
+    """Yield the sources of a broker's metrics."""
     for metrics in _BROKER_METRICS:
         yield from metrics.bind(broker)
     yield from requests.METRICS.bind(requests.RequestMetrics(broker.stats, broker.clock))

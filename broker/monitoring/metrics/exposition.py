@@ -36,17 +36,23 @@ def render_exposition(
     """Yield the enabled metrics as text chunks, some of them empty. Omits the OpenMetrics EOF marker.
 
     A table ends early once it has used 90 % of what the previous ones have left of `size_limit`, so that the
-    following tables are still exported.
+    following tables are still exported. The tables of topics and partitions come last, because only their size is
+    unbounded. They cannot displace the metrics of the broker or of consumer groups.
     """
     size_limit = size_limit or ResourceLimit()
     remaining = max(size_limit.maximum, MIN_SIZE_LIMIT)
-    for source in sources:
+    for source in sorted(sources, key=_rank_by_size):
         if metrics := [metric for metric in source.metrics if metric.is_enabled(config)]:
-            max_length = remaining * 9 // 10
+            max_length = max(remaining, 0) * 9 // 10
             length = yield from _render_table(metrics, source.rows(), is_openmetrics, max_length)
             remaining -= length
             if length > max_length:
                 size_limit.record_hit(UNKNOWN_TENANT)
+
+
+def _rank_by_size(source: MetricSource) -> int:
+    """Return 2 for a table of partitions, 1 for a table of topics, and 0 for any other."""
+    return max((1 + metric.is_per_partition for metric in source.metrics if metric.labels[:1] == ("topic",)), default=0)
 
 
 def format_value(value: float) -> str:

@@ -33,7 +33,7 @@ HISTOGRAM = Metric("odradek_s", MetricType.HISTOGRAM, "Seconds", ("a",), lambda 
 
 def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
     """Parse the metric families. Sample values are returned as strings so that NaN compares equal to NaN."""
-    return [
+    return sorted(
         (
             family.name,
             family.type,
@@ -41,7 +41,7 @@ def parse_families(text: str, parse: Callable[[str], Any]) -> list[Any]:
             [(s.name, s.labels, repr(float(s.value))) for s in family.samples],
         )
         for family in parse(text)
-    ]
+    )
 
 
 def freeze(source: MetricSource) -> MetricSource:
@@ -153,3 +153,17 @@ def test_oversized_table_ends_early_and_the_next_one_is_exported(monkeypatch: py
     text = "".join(render_exposition([large, small], MetricsConfig(), is_openmetrics=False, size_limit=limit))
     assert len(text) <= limit.maximum and limit.hit_count == 1
     assert [bool(family.samples) for family in parse_prometheus(text)] == [True, True]
+
+
+def test_partitions_do_not_displace_topics_or_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exposition, "MIN_SIZE_LIMIT", 0)
+
+    def build_table(name: str, labels: tuple[str, ...], count: int) -> MetricSource:
+        metric = Metric(name, MetricType.GAUGE, "", labels, int)
+        return MetricSource((metric,), lambda: (((str(index),) * len(labels), 1) for index in range(count)))
+
+    tables = [build_table(f"log{index}", ("topic", "partition"), 100_000) for index in range(4)]
+    tables += build_table("traffic", ("topic",), 200), build_table("lag", ("consumergroup", "topic", "partition"), 200)
+    limit = ResourceLimit(maximum=50_000)
+    text = "".join(render_exposition(tables, MetricsConfig(), is_openmetrics=False, size_limit=limit))
+    assert (text.count("traffic{"), text.count("lag{")) == (200, 200)
