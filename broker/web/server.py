@@ -395,7 +395,7 @@ class HttpServer:
         limit = self.connections.limit
         if limit.used > limit.maximum:
             idle = [each for each in self.connections.tenants if not each.is_busy]  # includes the new one
-            heaviest = min(dict.fromkeys(each.tenant for each in idle), key=limit.available)
+            heaviest = min(dict.fromkeys(each.tenant for each in idle), key=limit.eviction_order)
             limit.record_hit(heaviest)
             next(each for each in idle if each.tenant == heaviest).close()
 

@@ -342,6 +342,15 @@ async def test_flood_does_not_keep_other_tenants_out(harness: HttpHarness, attac
     writer.close()
 
 
+async def test_connection_limit_evicts_from_the_larger_of_two_similar_tenants(harness: HttpHarness) -> None:
+    limit = harness.limits.http_connections
+    limit.resize(10)
+    harness.clients += (connect_stalled_client(harness.port) for _ in range(2))
+    harness.flood(b"", 9)
+    await wait_until(lambda: limit.hit_count)
+    assert limit.used_by_tenant == {"127.0.0.1": 2, OTHER_HOST: 8}
+
+
 async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "SLOT_TIMEOUT_S", 0.01)
     harness.limits.http_console_requests.resize(1)
