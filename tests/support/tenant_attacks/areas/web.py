@@ -7,9 +7,9 @@ from contextlib import ExitStack, suppress
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.broker import BrokerProcess
 from tests.support.http_client import basic
-from tests.support.offsets import commit
 from tests.support.ports import free_port
-from tests.support.tenant_attacks.deployment import PASSWORD, TOPIC, Tenant, create_tls_context
+from tests.support.tenant_attacks.areas.monitoring import search_records
+from tests.support.tenant_attacks.deployment import PASSWORD, Tenant, create_tls_context
 from tests.support.tenant_attacks.registry import Area, Evidence
 
 BODY_BYTES = 1_000_000
@@ -89,15 +89,13 @@ def send_partial_forms(attacker: Tenant, maximum: int) -> None:
 
 @AREA.attack("http.scrapes", is_stranger=True, evidence=Evidence.SLOTS)
 def scrape(attacker: Tenant, maximum: int) -> None:
-    send_bursts(attacker, b"GET /metrics HTTP/1.0\r\n\r\n", 5 * maximum)
+    # The encoding differs from that of the test's own scrape, so these requests wait in their slots while it runs.
+    attacker.repeat(lambda: attacker.http("/metrics", headers={"Accept-Encoding": "gzip"}), 3 * maximum)
 
 
 @AREA.attack("http.console.requests", evidence=Evidence.SLOTS)
 def request_pages(attacker: Tenant, maximum: int) -> None:
-    group = attacker.new_id()
-    commit(attacker.connect(attacker.deployment.group_coordinator), group, TOPIC, 0)
-    # This page sends several Kafka requests in sequence, so it lasts for many event loop iterations.
-    send_bursts(attacker, build_head(attacker, f"GET /groups/{group}/reset-offsets?strategy=latest"), 2 * maximum)
+    search_records(attacker, maximum)  # a search keeps its slot while it waits for other searches
 
 
 @AREA.attack("tls.handshakes", is_stranger=True)
