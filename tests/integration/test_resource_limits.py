@@ -165,20 +165,6 @@ def test_operator_finds_and_frees_the_state_of_one_tenant(broker_factory, capsys
         assert produce_as(heavy, 2000).error_code == 0
 
 
-def test_tenant_headers_do_not_make_a_commit_too_large(broker_factory):
-    broker = broker_factory({"offsets.topic.num.partitions": "1"})
-    with connect(broker) as client:
-        client.create_topic("t")
-        find_coordinator(client, "g")
-        partitions = [{"partition_index": 0, "committed_offset": offset} for offset in range(15_000)]
-        response = client.request("offset_commit", 8, group_id="g", topics=[{"name": "t", "partitions": partitions}])
-        assert {partition.error_code for partition in response.topics[0].partitions} == {0}
-    broker.restart()
-    with connect(broker) as client:
-        find_coordinator(client, "g")
-        assert 14_999 in fetch_offset(client, "g", "t", stable=False)
-
-
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
 def test_broker_recovers_from_having_no_descriptors(broker_factory):
     broker = broker_factory(

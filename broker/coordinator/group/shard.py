@@ -543,7 +543,7 @@ class GroupCoordinatorShard:
         group_id, max_metadata_bytes = request.group_id, self._config.offset_metadata_max_bytes
         codes: list[ErrorCode] = []
         records: list[CoordinatorRecord] = []
-        if (len(group_id) + len(request.tenant)) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
+        if len(group_id) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
             raise ApiError(ErrorCode.INVALID_COMMIT_OFFSET_SIZE, "the group id is too long for this many offsets")
         previous_topic, sender = "", request.tenant
         with Admission(self._limits, sender) as admission:

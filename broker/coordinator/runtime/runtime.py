@@ -56,9 +56,8 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import start_inline
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.records.batch import HEADER_SIZE, NO_PRODUCER_ID, parse_header
-from odradek.protocol.records.builder import assemble_batch, build_key_value_batch
-from odradek.protocol.records.compression import CompressionType, compress
+from odradek.protocol.records.batch import NO_PRODUCER_ID
+from odradek.protocol.records.builder import build_key_value_batch
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.producers.verification import VerificationGuard
 
@@ -74,9 +73,6 @@ RECORD_OVERHEAD_BYTES = 31
 
 MAX_SHARED_BATCH_BYTES = 256 * 1024
 """Size limit for a batch that combines several commands. Larger batches only delay the responses."""
-
-MAX_TENANT_HEADER_BYTES = 4 * 1024 * 1024
-"""By how much tenant headers may exceed the size limit of a batch. It bounds the time to compress the batch."""
 
 BULK_STEP_RECORDS = 500
 MAX_CHUNK_RECORDS = 2_000
@@ -550,24 +546,16 @@ class CoordinatorAppender(Generic[S]):
         timestamp, leader_epoch = self._wall_clock_ms(), self._log.leader_epoch(partition)
         encoded = [(key, value, encode_tenants(tenants)) for key, value, _, tenants in records]
         if transaction is None:
-            batch = build_key_value_batch(encoded, timestamp=timestamp, leader_epoch=leader_epoch)
-        else:
-            batch = build_key_value_batch(
-                encoded,
-                timestamp=timestamp,
-                leader_epoch=leader_epoch,
-                producer_id=transaction.producer_id,
-                producer_epoch=transaction.producer_epoch,
-                base_sequence=0,  # As in Kafka, sequence numbers of coordinator writes are not checked.
-                is_transactional=True,
-            )
-        # Tenant headers must not make an atomic write too large. They repeat, so compression removes most of them.
-        excess_bytes = len(batch) - self._max_batch_bytes
-        if 0 < excess_bytes <= MAX_TENANT_HEADER_BYTES and excess_bytes <= sum(len(each) for _, _, each in encoded):
-            header, codec = parse_header(batch), CompressionType.GZIP
-            payload = compress(codec, memoryview(batch)[HEADER_SIZE:], level=1)
-            return assemble_batch(header._replace(attributes=header.attributes | codec), payload)
-        return batch
+            return build_key_value_batch(encoded, timestamp=timestamp, leader_epoch=leader_epoch)
+        return build_key_value_batch(
+            encoded,
+            timestamp=timestamp,
+            leader_epoch=leader_epoch,
+            producer_id=transaction.producer_id,
+            producer_epoch=transaction.producer_epoch,
+            base_sequence=0,  # As in Kafka, sequence numbers of coordinator writes are not checked.
+            is_transactional=True,
+        )
 
 
 def estimate_size(records: Sequence[CoordinatorRecord]) -> int:
