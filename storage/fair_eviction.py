@@ -41,11 +41,11 @@ class FairEvictionPolicy(Generic[K]):
 
     def _find_heaviest(self, adding_tenant: str) -> str:
         """Compare the likely candidates and a rotating sample, because a client can have thousands of addresses."""
-        candidates, used = list(islice(self._sizes, SAMPLED_TENANTS)), self.limit.used_by_tenant
+        candidates = list(islice(self._sizes, SAMPLED_TENANTS))
         for tenant in candidates:
             self._sizes.move_to_end(tenant)
         candidates += (tenant for tenant in (self._heaviest, adding_tenant) if tenant in self._sizes)
-        return min(candidates, key=lambda tenant: (self.limit.available(tenant), -used.get(tenant, 0)))
+        return min(candidates, key=self.limit.eviction_order)
 
     def touch(self, key: K) -> None:
         """Mark a key as the most recently used one. It keeps its tenant."""
