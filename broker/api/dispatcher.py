@@ -422,12 +422,7 @@ def _start_listing(
     pending: _DispatchedRequest, request: Any, size: int, slots: FairSemaphore
 ) -> list[Any] | PendingRequest:
     """Handle a listing, without a task if a slot is free and the result is small. May raise CloseConnection."""
-    handler = pending.handle_listing(request, size, slots)
-    # Only a task may wait for a slot, so that cancelling it also ends the wait.
-    if slots.is_locked(pending.context.tenant):
-        pending.handler = handler
-        return pending
-    is_done, continuation = start_inline(handler)
+    is_done, continuation = start_inline(pending.handle_listing(request, size, slots))
     if not is_done:
         pending.handler = pending.continue_listing(continuation)
         pending.is_awaiting_task = True

@@ -21,7 +21,6 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.tasks import ensure_task
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, get_tenant
 from odradek.protocol.api_keys import ApiKey
@@ -163,7 +162,6 @@ class RequestForwarder:
         if context.authorizer is None:
             principal, host = context.principal, context.client_host
         frame = bytes(request.request_data)
-        await ensure_task()  # a handler that is cancelled before its task starts runs no cleanup
         try:
             response = await self.send(frame, principal=principal, host=host)
         except ForwardingError:

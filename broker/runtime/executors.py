@@ -16,7 +16,6 @@ from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.tasks import ensure_task
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.storage.errors import StorageFailure
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit, TenantShares
@@ -233,9 +232,7 @@ class Executors:
 
 async def _run_in_turn(pool: Executor, slots: FairSemaphore, call: Callable[[], T], tenant: str) -> T:
     """Run a call with a slot, which it keeps until its thread is free, even if the caller is cancelled."""
-    if not slots.try_acquire(tenant):
-        await ensure_task()  # so that cancelling the request also ends the wait
-        await slots.acquire(tenant)
+    await slots.acquire(tenant)
 
     def release(done: asyncio.Future[T]) -> None:
         slots.release(tenant)

@@ -52,7 +52,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.runtime.tasks import TaskOwner, ensure_task
+from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
@@ -404,7 +404,6 @@ class Controller(ABC):
         """Like `_execute`, whose queue is first in, first out. A tenant may have only a few operations in it."""
         with ExitStack() as held:
             if tenant != UNKNOWN_TENANT:
-                await ensure_task()  # a handler that is cancelled before its task starts runs no cleanup
                 slots = self._slots if size <= MAX_INLINE_OPERATION_SIZE else self._large_slots
                 must_wait = not slots.try_acquire(tenant)
                 if must_wait:
