@@ -7,6 +7,7 @@ rest. Otherwise too many clients could make opening a file fail.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator, Mapping
 
 from odradek._platform import memory_limit_bytes
@@ -69,6 +70,7 @@ class ResourceLimits:
         self.response_size = configured("odradek.response.max.bytes")  # likewise
         self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
         self.waiting_fetches = fixed("waiting.fetch.partitions", self.fetch_sessions.maximum)
+        self.share_ranges = fixed("share.offset.ranges", min(2 * self.fetch_sessions.maximum, sys.maxsize))
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
         self.share_sessions = fixed("group.share.max.share.sessions", -1)  # likewise
         self.groups = configured("odradek.groups.max.bytes")

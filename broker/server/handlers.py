@@ -44,6 +44,7 @@ from odradek.config.describe import describe_topic
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import monotonic_ms
+from odradek.storage.fair_eviction import FairEvictionPolicy
 
 
 def build_routes(
@@ -145,6 +146,7 @@ def _create_share_fetch_api(
         scheduler=runtime.scheduler,
         now_ms=runtime.clock.now_ms,
         stats=runtime.stats.share,
+        eviction=FairEvictionPolicy(runtime.limits.share_ranges),
     )
     sessions = ShareSessionCache(
         services=services,

@@ -439,7 +439,9 @@ class DelayedShareFetch(DelayedOperation):
                 if self._session.partitions.get(key) and key in group.partitions:  # new to the session, or failed
                     group.partitions[key].verify()
                 if wants_records:
-                    self._partitions[key] = group.partitions.get(key) or group.load(key, api.get_partition(topic, key))
+                    self._partitions[key] = group.partitions.get(key) or group.load(
+                        key, api.get_partition(topic, key), self._session.tenant
+                    )
                     self._partitions[key].can_acquire()  # skipping deleted records starts a write
             except (ShareError, PartitionError) as failure:
                 self._errors[key] = failure.with_traceback(None)

@@ -103,6 +103,11 @@ class InFlightRecords:
                 self.end_offset = last + 1
         self._advance_start()
 
+    @property
+    def range_count(self) -> int:
+        """The number of offset ranges, which determines the memory usage."""
+        return len(self._ranges)
+
     def next_fetch_offset(self) -> int:
         """Return the first available offset, which is end_offset if no in-flight record is available."""
         if self._available_from < self.end_offset:

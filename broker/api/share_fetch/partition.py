@@ -4,7 +4,8 @@ A state change takes effect in memory immediately and is then written to the sha
 An acknowledgement succeeds only once every earlier change is stored. Unlike in Kafka, a failed write is not rolled back
 but repeated, because its outcome is unknown. No records are acquired until it succeeds.
 
-Acquisitions are not stored, so a new leader delivers the acquired records again.
+Acquisitions are not stored, so a new leader delivers the acquired records again. The same happens if a share-partition
+is evicted because all of them together have too many offset ranges.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from odradek.config.share_groups import PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.errors import StorageError
+from odradek.storage.fair_eviction import FairEvictionPolicy
 
 RETRY_BACKOFF_S: Final = 0.2
 _INT32_MAX: Final = 0x7FFFFFFF
@@ -55,6 +57,7 @@ class ShareServices(NamedTuple):
         scheduler: Supplies monotonic time and the lock timers.
         now_ms: Returns the time in epoch milliseconds.
         stats: Receives the counters.
+        eviction: Limits their offset ranges in total.
     """
 
     persister: Persister
@@ -63,6 +66,7 @@ class ShareServices(NamedTuple):
     scheduler: Scheduler
     now_ms: Callable[[], int]
     stats: ShareStats
+    eviction: FairEvictionPolicy[SharePartition]
 
 
 class ShareFetchWaiter(Protocol):
@@ -81,6 +85,7 @@ class SharePartition:
         key: The group and the topic partition.
         partition: The topic partition, which this broker leads.
         config: The group's config. The owner keeps it current.
+        tenant: The tenant that loads the share-partition, and that holds its offset ranges.
         services: The shared collaborators.
         on_idle: Called when the share-partition has been closed, and whenever it has stored all changes.
 
@@ -101,6 +106,7 @@ class SharePartition:
         key: SharePartitionKey,
         partition: Partition,
         config: PerShareGroupConfig,
+        tenant: str,
         services: ShareServices,
         on_idle: Callable[[SharePartition], None],
     ) -> None:
@@ -115,6 +121,8 @@ class SharePartition:
         self.is_loading_pages = False
         self.known_record = (-1, -1, 0)
         self.is_writing = False
+        self._tenant = tenant
+        self._is_counted = False  # by `services.eviction`
         self._services = services
         self._on_idle = on_idle
         self._leader_epoch = partition.leader_epoch
@@ -145,6 +153,7 @@ class SharePartition:
         if self.failure is not None:
             return
         self.failure, self.is_active = failure, False
+        self._release_ranges()
         self.partition.waiters.pop(self, None)
         if self._lock_timer is not None:
             self._lock_timer.cancel()
@@ -204,7 +213,8 @@ class SharePartition:
         self.notify()
 
     def save(self) -> None:
-        """Start storing the changes to `records`, if there are any."""
+        """Account for the size of `records`, and start storing its changes, if there are any."""
+        self._count_ranges()
         if self.records.changes and not self.is_writing and self.failure is None:
             self.is_writing = True
             self._run(self._write_changes())
@@ -216,6 +226,22 @@ class SharePartition:
         future: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         self._write_waiters.append((self._saved_count + len(self.records.changes), future))
         return future
+
+    def _count_ranges(self) -> None:
+        """Update the usage. Above the limit, close the heaviest tenant's least recently used share-partitions."""
+        if self.failure is not None:
+            return
+        self._release_ranges()
+        self._is_counted, eviction = True, self._services.eviction
+        for evicted, tenant in eviction.add(self, self._tenant, 1 + self.records.range_count):
+            eviction.limit.record_hit(tenant)
+            evicted._is_counted = False
+            evicted.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER, eviction.limit.describe_hit(tenant)))
+
+    def _release_ranges(self) -> None:
+        if self._is_counted:
+            self._is_counted = False
+            self._services.eviction.remove(self)
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         is_done, continuation = start_inline(self._close_on_failure(coroutine))
@@ -245,6 +271,7 @@ class SharePartition:
         self._saved_start_offset = start_offset
         self.records = InFlightRecords(start_offset, state.batches, self._services.stats)
         self.is_active = self.failure is None
+        self._count_ranges()
         self.notify()
 
     async def _verify(self) -> None:

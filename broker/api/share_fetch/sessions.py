@@ -63,12 +63,13 @@ class ShareGroupCache:
             for share_partition in self.partitions.values():
                 share_partition.config = self.config
 
-    def load(self, key: TopicIdPartition, partition: Partition) -> SharePartition:
+    def load(self, key: TopicIdPartition, partition: Partition, tenant: str) -> SharePartition:
         """Create the share-partition for a topic partition that this broker leads. It may already have failed."""
         share_partition = self.partitions[key] = SharePartition(
             key=SharePartitionKey(self.group_id, *key),
             partition=partition,
             config=self.config,
+            tenant=tenant,
             services=self._services,
             on_idle=self._unload_if_unused,
         )

@@ -2,8 +2,10 @@
 
 from tests.support.groups import RawClassicMember
 from tests.support.large_requests import exchange
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.raw_client import eventually, fetch_row, fetch_values
+from tests.support.share_queue import join_share_group
 from tests.support.tenant_attacks.deployment import TOPIC, Tenant
+from tests.support.tenant_attacks.neighbour import build_batch
 from tests.support.tenant_attacks.registry import Area, Evidence
 
 MIB = 1024 * 1024
@@ -84,6 +86,27 @@ def open_share_sessions(attacker: Tenant, maximum: int) -> None:
     client, group = attacker.connect(), attacker.new_id()
     while not client.request("share_fetch", 1, group_id=group, member_id=attacker.new_id()).error_code:
         pass
+
+
+@AREA.attack("share.offset.ranges")
+def lock_records_separately(attacker: Tenant, maximum: int) -> None:
+    client, coordinator = attacker.connect(), attacker.connect(attacker.deployment.group_coordinator)
+    topic, record_count = attacker.create_topic(1), min(1000, maximum // 8)
+    topics = [{"topic_id": client.topic(topic).topic_id, "partitions": [{"partition_index": 0}]}]
+    values = {"member_id": "member", "topics": topics, "max_records": record_count, "max_bytes": MIB, "batch_size": 1}
+
+    def acquire(group: str) -> bool:
+        response = client.request("share_fetch", 1, group_id=group, **values)
+        return any(row.acquired_records for topic in response.responses for row in topic.partitions)
+
+    groups = [attacker.new_id() for _ in range(maximum // record_count + 1)]
+    for group in groups:  # a new share group starts at the end of the log
+        join_share_group(coordinator, group, topic, "member")
+        eventually(lambda group=group: client.append(topic, build_batch()) >= 0 and acquire(group))
+    for _ in range(record_count):
+        client.append(topic, build_batch())
+    for group in groups:
+        acquire(group)
 
 
 @AREA.attack("login.request.bytes", is_stranger=True)

@@ -37,6 +37,7 @@ from odradek.protocol.messages.share_acknowledge import (
     ShareAcknowledgeRequest,
 )
 from odradek.protocol.messages.share_fetch import ForgottenTopic, ShareFetchRequest
+from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import AppendOrigin
 from tests.support import batches
@@ -69,7 +70,16 @@ class Queue:
             return dataclasses.replace(hosted.image(), features={SHARE_VERSION: 1})
 
         find_offset = ListOffsetsApi(hosted.manager, hosted.executors).find_offset
-        services = ShareServices(self.persister, find_offset, self.tasks, Scheduler(), hosted.clock.now_ms, self.stats)
+        self.range_limit = ResourceLimit()
+        services = ShareServices(
+            self.persister,
+            find_offset,
+            self.tasks,
+            Scheduler(),
+            hosted.clock.now_ms,
+            self.stats,
+            FairEvictionPolicy(self.range_limit),
+        )
         self.api = ShareFetchApi(
             fetch=FetchApi(hosted.manager, image, FetchSessionCache(0, int, float), LeaderHints(image), 1 << 26),
             services=services,
@@ -135,6 +145,7 @@ async def queue(hosted: PartitionHost, request: pytest.FixtureRequest) -> AsyncI
     queue.api.stop()
     await queue.tasks.close()
     assert (queue.stats.session_count, queue.stats.partition_count, queue.partition_limit.used) == (0, 0, 0)
+    assert queue.range_limit.used == 0
 
 
 async def test_waiting_fetches_are_served_in_order_and_a_cancelled_one_acquires_nothing(queue: Queue) -> None:
@@ -433,6 +444,18 @@ async def test_a_fetch_does_not_wait_with_results_for_partitions_outside_its_ses
     await queue.fetch("a")
     forgotten = [ForgottenTopic(TOPIC_ID, list(range(1, 50)))]
     assert (await queue.start_fetch("a", (0, 0, ACCEPT), partitions=range(50), forgotten_topics_data=forgotten)).done()
+
+
+async def test_eviction_at_the_range_limit_discards_locks_and_keeps_acknowledgements(queue: Queue) -> None:
+    queue.range_limit.resize(10)
+    for partition in (0, 1) * 6:
+        queue.append(1, partition)
+    await queue.fetch("a", batch_size=1)
+    assert await queue.acknowledge("a", (0, 0, ACCEPT)) == 0
+    await queue.fetch("b", partitions=(1,), batch_size=1)
+    assert queue.range_limit.used <= 10 and queue.range_limit.hit_count == 1
+    assert await queue.acknowledge("a", (1, 1, ACCEPT)) != 0
+    assert await queue.fetch("a") == {0: [(1, 5, 1)]}
 
 
 async def test_sessions_and_their_partitions_are_limited(queue: Queue) -> None:
