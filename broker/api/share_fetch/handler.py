@@ -2,6 +2,8 @@
 
 - v2 adds the record_limit acquire mode (KIP-1206) and the renewal of locks (KIP-1222).
 - A client needs READ on the group and on each topic. As in Kafka, group membership is not checked.
+- Unlike in Kafka, a session ends if all of its partitions are denied. Otherwise the denied ones stay in it, because a
+  client would not add them again once it has access.
 - The acknowledgements in a ShareFetch are stored before it acquires records.
 - Records are acquired only when the response is built. A fetch that is cancelled, or that exceeds the client's quota,
   therefore uses up no delivery attempt.
@@ -113,13 +115,13 @@ class ShareFetchApi:
     ) -> None:
         self.fetch = fetch
         self.reader = ShareLogReader(fetch, page_loader, services.tasks, executors)
-        self._sessions = sessions
+        self.sessions = sessions
         self._scheduler = services.scheduler
         self._config = config
 
     def stop(self) -> None:
         """Discard the sessions, so that closing their connections writes nothing. Called at shutdown."""
-        self._sessions.clear(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER))
+        self.sessions.clear(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER))
 
     async def share_fetch(
         self, request: ShareFetchRequest, context: RequestContext
@@ -157,7 +159,7 @@ class ShareFetchApi:
             if request.share_session_epoch == INITIAL_EPOCH:
                 raise ShareError(ErrorCode.INVALID_SHARE_SESSION_EPOCH)
             acknowledgements = _collect_acknowledgements(request)
-            session = self._sessions.resume(group_id, member_id, request.share_session_epoch)
+            session = self.sessions.resume(group_id, member_id, request.share_session_epoch)
         except ShareError as failure:
             return ShareAcknowledgeResponse(error_code=failure.error_code, error_message=str(failure))
         self._update_config(session.group)
@@ -232,13 +234,13 @@ class ShareFetchApi:
                 raise ShareError(
                     ErrorCode.INVALID_REQUEST, "A request that opens a session cannot acknowledge records."
                 )
-            session = self._sessions.open(group_id, member_id, context.connection_id, context.tenant)
+            session = self.sessions.open(group_id, member_id, context.connection_id, context.tenant)
         else:
             _check_partition_count(request.forgotten_topics_data)
             forgotten = [(topic.topic_id, i) for topic in request.forgotten_topics_data for i in topic.partitions]
-            session = self._sessions.resume(group_id, member_id, epoch)
+            session = self.sessions.resume(group_id, member_id, epoch)
         if epoch != FINAL_EPOCH:
-            self._sessions.update(session, added, forgotten)
+            self.sessions.update(session, added, forgotten)
         return session
 
     def _update_config(self, group: ShareGroupCache) -> None:
@@ -269,7 +271,7 @@ class ShareFetchApi:
             if time_slice.step():
                 await asyncio.sleep(0)
         if request.share_session_epoch == FINAL_EPOCH:
-            self._sessions.close(session)
+            self.sessions.close(session)
         for key, write in writes:
             outcomes[key] = await write
         context.continues_after_disconnect = False
@@ -445,6 +447,8 @@ class DelayedShareFetch(DelayedOperation):
                     self._partitions[key].can_acquire()  # skipping deleted records starts a write
             except (ShareError, PartitionError) as failure:
                 self._errors[key] = failure.with_traceback(None)
+        if keys and len(self._errors) == len(keys) and all(map(_is_denied, self._errors.values())):
+            api.sessions.close(self._session)
 
     def _try_respond(self, may_wait: bool, is_queued: bool) -> ShareFetchResponse | None:
         reads: dict[TopicIdPartition, ShareRead] = {}
@@ -586,6 +590,10 @@ def _is_full(reads: dict[TopicIdPartition, ShareRead], load_count: int = 0) -> b
     """Return whether one response may read no further partitions."""
     range_count = sum(max(len(read.spans), len(read.batches)) for read in reads.values())
     return len(reads) + load_count >= MAX_FETCH_READS or range_count >= MAX_STEP_RANGES
+
+
+def _is_denied(failure: Exception) -> bool:
+    return isinstance(failure, ShareError) and failure.error_code is ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
 def _is_transient(failure: Exception) -> bool:

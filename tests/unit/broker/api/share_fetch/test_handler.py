@@ -15,7 +15,14 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.share_fetch import reader
 from odradek.broker.api.share_fetch.handler import MAX_FETCH_READS, MAX_FETCH_RECORDS, ShareFetchApi
-from odradek.broker.api.share_fetch.in_flight import ACCEPT, MAX_EXCESS_LOCKS, MAX_STEP_RANGES, RELEASE, RENEW
+from odradek.broker.api.share_fetch.in_flight import (
+    ACCEPT,
+    MAX_EXCESS_LOCKS,
+    MAX_STEP_RANGES,
+    RELEASE,
+    RENEW,
+    ShareError,
+)
 from odradek.broker.api.share_fetch.partition import RETRY_BACKOFF_S, ShareServices
 from odradek.broker.api.share_fetch.sessions import MAX_SESSION_PARTITIONS, ShareSessionCache
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
@@ -456,6 +463,17 @@ async def test_eviction_at_the_range_limit_discards_locks_and_keeps_acknowledgem
     assert queue.range_limit.used <= 10 and queue.range_limit.hit_count == 1
     assert await queue.acknowledge("a", (1, 1, ACCEPT)) != 0
     assert await queue.fetch("a") == {0: [(1, 5, 1)]}
+
+
+async def test_a_session_ends_if_all_of_its_partitions_are_denied(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*_: object) -> str:
+        raise ShareError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+
+    monkeypatch.setattr(queue.api, "resolve_topic", deny)
+    assert await queue.fetch("a") == {0: ErrorCode.TOPIC_AUTHORIZATION_FAILED}
+    assert (queue.stats.session_count, queue.partition_limit.used) == (0, 0)
 
 
 async def test_sessions_and_their_partitions_are_limited(queue: Queue) -> None:
