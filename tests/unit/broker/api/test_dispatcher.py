@@ -441,6 +441,7 @@ async def test_one_tenant_cannot_take_every_slot(option: str) -> None:
         tasks.append(asyncio.ensure_future(run_on_new_connection(harness, frame, host).handler))
     await wait_until(lambda: len(harness.contexts) > MAX_LARGE_REQUESTS)
     assert sorted(context.tenant for context in harness.contexts) == ["heavy", "heavy", "neighbour"]
+    await asyncio.sleep(0)  # like `abandon`, lets the tasks start
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
