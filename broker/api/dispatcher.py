@@ -57,6 +57,8 @@ SLOT_LEASE_S: Final = 10.0
 """A request that takes longer, for example because it waits for a disk, continues without its slot."""
 SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
+ABANDONED_REQUEST_BYTES: Final = 16 * 1024
+"""The estimated memory of a handler that outlives its connection, and that `max.connections` thus does not limit."""
 _MAX_SCANNED_ERRORS: Final = 256
 _MALFORMED: Final = "malformed request"
 _TLS_HANDSHAKE_PREFIX: Final = 0x1603
@@ -65,11 +67,14 @@ _TLS_HANDSHAKE_PREFIX: Final = 0x1603
 def _add_to_backlog(backlog: Holders[PendingRequest], request: PendingRequest, size: int) -> None:
     """Record the memory of a request or unfinished response that has no slot yet, or raise CloseConnection."""
     backlog.remove(request)
-    tenant = request.context.tenant
+    _check_backlog(backlog, size, request.context.tenant)
+    backlog.update(request, size, request.context.tenant)
+
+
+def _check_backlog(backlog: Holders[PendingRequest], size: int, tenant: str) -> None:
     if backlog.tenants and size > backlog.limit.available(tenant):
         backlog.limit.record_hit(tenant)
         raise CloseConnection(f"too many large requests are waiting for {backlog.limit}")
-    backlog.update(request, size, tenant)
 
 
 class _ResponseEncoder:
@@ -258,6 +263,15 @@ class _DispatchedRequest(PendingRequest):
         self._slots = entry.slots
         self._started_ns = started_ns
         self._delayed_at_ns = dispatcher.monotonic_ns()
+
+    def abandon(self) -> None:
+        """Also count a handler that continues."""
+        backlog, task = self._dispatcher.request_backlog, self.waiter
+        if self.survives_disconnect and isinstance(task, asyncio.Task):
+            size = backlog.remove(self) + ABANDONED_REQUEST_BYTES
+            backlog.update(self, size, self.context.tenant)
+            task.add_done_callback(lambda _: backlog.remove(self))
+        super().abandon()
 
     async def _acquire_slot(self, backlog: Holders[PendingRequest]) -> None:
         try:
@@ -485,6 +499,8 @@ class RequestDispatcher:
             )
         entry.stats.received_bytes += len(frame)
         context.begin_request(entry.api_key, version, header.correlation_id, header.client_id or "")
+        if self.request_backlog.tenants and entry.route.is_pipelined:  # no other limit covers an abandoned Produce
+            _check_backlog(self.request_backlog, 0, context.tenant)
         context.authorizer = self._authorizer
         if entry.has_group_id:
             context.group_id = ""
@@ -494,6 +510,7 @@ class RequestDispatcher:
             pending = _DispatchedRequest(entry, context, started_ns, self)
             if not context.owns_frame:  # the copy has no reservation, and outlives its connection
                 _add_to_backlog(self.request_backlog, pending, len(frame))
+                pending.is_frame_counted = True
             pending.handler = pending.handle_large(
                 frame if context.owns_frame else memoryview(bytearray(frame)), header.body_position
             )

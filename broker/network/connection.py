@@ -59,6 +59,9 @@ MAX_UNSENT_BYTES: Final = 1024 * 1024
 """When this many bytes are queued, further requests wait until the send queue drains."""
 SMALL_REQUEST_BYTES: Final = 1024
 """A request up to this size has few elements, and starts immediately even if others have overrun their time."""
+MAX_UNCOUNTED_ID_LENGTH: Final = 1024
+"""A connection keeps its latest client id and group id. If they are longer in total, they count as buffered bytes."""
+_MAX_CHARACTER_BYTES: Final = 4
 _MAX_POLLED_WHILE_QUEUED: Final = 4
 """While the run queue is this short, ignoring a readable socket is cheaper than unregistering it."""
 _API_KEY_BYTES: Final = 2
@@ -85,6 +88,7 @@ class PendingRequest:
         handler: The rest of a suspended handler, which the connection runs in a task. It calls `delay` or `finish`.
         is_awaiting_task: Whether the handler has suspended, and its task has not started yet.
         waiter: The handler's task or the delayed operation.
+        is_frame_counted: Whether the dispatcher accounts for its copy of the frame.
         is_pipelined: Whether later requests of the same API may be processed.
         outcome: The response buffers, the reason to close the connection, or None while waiting.
         size_bytes: The amount that counts towards MAX_PIPELINED_BYTES.
@@ -96,6 +100,7 @@ class PendingRequest:
         "context",
         "handler",
         "is_awaiting_task",
+        "is_frame_counted",
         "is_pipelined",
         "outcome",
         "size_bytes",
@@ -107,6 +112,7 @@ class PendingRequest:
         self.handler: Coroutine[Any, Any, None] | None = None
         self.is_awaiting_task = False
         self.waiter: Cancellable | None = None
+        self.is_frame_counted = False
         self.is_pipelined = False
         self.outcome: list[Any] | Exception | None = None
         self.size_bytes = 0
@@ -233,6 +239,7 @@ class Connection:
         "_eof_received",
         "_gate",
         "_has_unsent",
+        "_id_bytes",
         "_is_buffer_full",
         "_is_reading",
         "_is_resume_scheduled",
@@ -282,6 +289,7 @@ class Connection:
         self.send_queue = SendQueue(transport, resources.page_loader)
         self.recv_buffer = _EMPTY  # received but not yet processed
         self._buffered_bytes = 0  # size of the allocation that `recv_buffer` is a view of
+        self._id_bytes = 0  # see MAX_UNCOUNTED_ID_LENGTH
         self._is_buffer_full = False
         self._is_waiting_for_memory = False
         self._reserved_at = 0.0  # when the large frame got its memory
@@ -436,6 +444,17 @@ class Connection:
         self._resources.request_memory.add_buffered(size - self._buffered_bytes, self.context.tenant)
         self._buffered_bytes = size
 
+    def _count_ids(self) -> None:
+        """Account for long ids, and close the connection if they exceed its tenant's share."""
+        context = self.context
+        length = len(context.client_id) + len(context.group_id)
+        size = length * _MAX_CHARACTER_BYTES if length > MAX_UNCOUNTED_ID_LENGTH and not self.closed else 0
+        if size != self._id_bytes:
+            if self._resources.request_memory.try_add_buffered(size - self._id_bytes, context.tenant):
+                self._id_bytes = size
+            else:
+                self.close()
+
     def on_frame_reserved(self, size: int) -> None:
         """Continue with the frame that was waiting for memory."""
         self._is_waiting_for_memory = False
@@ -552,7 +571,14 @@ class Connection:
             result.size_bytes = len(frame)
             self.pending.append(result)
             if result.handler is not None:
-                result.waiter = self._resources.tasks.spawn(f"request-{self.id}", result.handler)
+                task = self._resources.tasks.spawn(f"request-{self.id}", result.handler)
+                result.waiter = task
+                if (
+                    self._large_buffer is None
+                    and not result.is_frame_counted
+                    and len(frame) > RESTRICTED_THRESHOLD_BYTES
+                ):
+                    self._resources.request_memory.add_buffered_until_done(task, len(frame), context.tenant)
         else:
             if context.throttle_ms:
                 self._mute(context)
@@ -627,6 +653,7 @@ class Connection:
 
     def _finish_iteration(self) -> None:
         """Flush responses, then close the connection if it is finished, or else pause or resume reading."""
+        self._count_ids()
         if self._eof_received and self._is_resume_scheduled:
             return  # a send to a closed peer fails, which would discard the requests that are still buffered
         if self.closed or not self._flush():
@@ -721,6 +748,7 @@ class Connection:
             self._resources.request_memory.release(self)
         self.large_frame = self._large_buffer = None
         self._set_recv_buffer(_EMPTY)
+        self._count_ids()
         for request in self.pending:
             request.abandon()
         self.pending.clear()

@@ -155,6 +155,19 @@ class RequestMemory:
         self._limit.add(delta_bytes, tenant)
         self.is_buffering_restricted = self._buffered_bytes > self._max_buffered_bytes
 
+    def try_add_buffered(self, delta_bytes: int, tenant: str) -> bool:
+        """Like `add_buffered`, but record a hit and return False if growth would exceed the tenant's share."""
+        if self.is_buffering_restricted and delta_bytes > max(0, self._limit.available(tenant)):
+            self._limit.record_hit(tenant)
+            return False
+        self.add_buffered(delta_bytes, tenant)
+        return True
+
+    def add_buffered_until_done(self, task: asyncio.Task[None], size: int, tenant: str) -> None:
+        """Count the data that a suspended handler has copied from a receive buffer."""
+        self.add_buffered(size, tenant)
+        task.add_done_callback(lambda _: self.add_buffered(-size, tenant))
+
     def try_reserve(self, user: MemoryUser, size: int, is_buffer_full: bool, tenant: str) -> bool:
         """Reserve memory for a frame. If that fails and the receive buffer is full, queue the connection.
 

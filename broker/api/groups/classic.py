@@ -62,8 +62,10 @@ class ClassicGroupApi:
             return _build_join_response(
                 JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, request.member_id), context.api_version
             )
+        join_request = _to_join_request(request, context)
+        request.protocols = []  # no limit covers the duplicates while the request waits
         try:
-            result = await self._coordinator.join(_to_join_request(request, context))
+            result = await self._coordinator.join(join_request)
         except CoordinatorError as exc:
             result = JoinResult(exc.error_code, request.member_id)
         return _build_join_response(result, context.api_version)

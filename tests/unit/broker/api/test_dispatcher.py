@@ -447,6 +447,27 @@ async def test_one_tenant_cannot_take_every_slot(option: str) -> None:
     await asyncio.wait(tasks)
 
 
+async def test_requests_that_outlive_their_connection_are_limited() -> None:
+    harness = DispatcherHarness(is_pipelined=True)
+    limit, tasks = harness.stats.limits.waiting_requests, []
+    limit.resize(100_000)
+
+    def send_and_disconnect(host: str, count: int) -> None:
+        for _ in range(count):
+            harness.gate = asyncio.ensure_future(asyncio.sleep(0))
+            pending = run_on_new_connection(harness, LIST_GROUPS_V0, host)
+            pending.context.continues_after_disconnect = True
+            pending.waiter = asyncio.ensure_future(pending.handler)
+            tasks.append(pending.waiter)
+            pending.abandon()
+
+    with pytest.raises(CloseConnection):
+        send_and_disconnect("heavy", 20)
+    send_and_disconnect("neighbour", 1)
+    await asyncio.gather(*tasks)
+    assert limit.used == 0
+
+
 async def test_unfinished_responses_are_limited(harness: DispatcherHarness) -> None:
     harness.stats.limits.waiting_responses.resize(1_000_000)
     harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 150)

@@ -23,12 +23,13 @@ from odradek.broker.network.connection import (
     ConnectionResources,
     PendingRequest,
 )
-from odradek.broker.network.memory import POOLED_BUFFER_BYTES
+from odradek.broker.network.memory import POOLED_BUFFER_BYTES, RequestMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
+from odradek.storage.limits import ResourceLimit
 from tests.support.waiting import settle, wait_until
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
@@ -569,3 +570,28 @@ async def test_response_after_eof_waits_for_a_full_socket(peer: Peer) -> None:
     assert peer.connection.send_queue
     assert await peer.receive(4 + len(large)) == frame(large)
     await wait_until(lambda: peer.connection.closed)
+
+
+async def test_suspended_request_counts_as_buffered_until_its_handler_ends(peer: Peer) -> None:
+    limit, request = ResourceLimit(maximum=20_000), b"write" + bytes(6000)
+    peer.shared.request_memory = RequestMemory(limit)
+    await peer.send(frame(request))
+    await wait_until(lambda: request in peer.echo.gates)
+    peer.connection.close()
+    assert peer.shared.request_memory.is_buffering_restricted
+    peer.echo.gates[request].set_result(None)
+    await wait_until(lambda: limit.used == 0)
+
+
+@pytest.mark.parametrize("field", ["client_id", "group_id"])
+async def test_long_ids_count_towards_the_request_memory(peer: Peer, field: str) -> None:
+    limit = ResourceLimit(maximum=20_000)
+    peer.shared.request_memory = RequestMemory(limit)
+    setattr(peer.connection.context, field, "x" * 2000)
+    await peer.send(frame(b"a"))
+    await peer.receive(5)
+    assert limit.used >= 2000
+    setattr(peer.connection.context, field, "x" * 30_000)
+    await peer.send(frame(b"b"))
+    await wait_until(lambda: peer.connection.closed)
+    assert limit.used == 0
