@@ -104,7 +104,7 @@ def test_missing_file_raises_invalid_config(tmp_path):
 def test_environment_mapping(variable, name):
     layer = parse_environment({variable: "x", "PATH": "/bin"})
     assert list(layer) == [name]
-    assert layer[name] == ("x", f"environment {variable}")
+    assert layer[name] == ("x", f"environment {variable}", None)
 
 
 def test_jvm_and_image_variables_are_ignored():

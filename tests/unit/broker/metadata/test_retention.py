@@ -160,8 +160,9 @@ async def test_time_based_snapshot_requires_new_records(node: Node) -> None:
     await run_maintenance(controller)
     assert len(file_names(node, ".checkpoint")) == 2, "no records were appended since the last snapshot"
     await controller.create_topics([NewTopic("u", 1, 1)])
-    assert controller._snapshot_task is not None, "the first append after the interval triggers a snapshot"
-    await controller._snapshot_task
+    if controller._snapshot_task is not None:
+        await controller._snapshot_task
+    assert len(file_names(node, ".checkpoint")) == 3, "the first append after the interval triggers a snapshot"
     await controller.close()
 
 
