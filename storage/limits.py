@@ -97,7 +97,7 @@ class ResourceLimit:
         unclaimed = MAX_GUARANTEED_TENANTS * self._guaranteed - self._light_used
         return max(share - held, min(self._guaranteed - held, unclaimed))
 
-    def try_acquire(self, amount: int, tenant: str = UNKNOWN_TENANT) -> bool:
+    def try_acquire(self, amount: int, tenant: str) -> bool:
         """Add to a tenant's usage and return True, or record a hit and return False.
 
         Args:

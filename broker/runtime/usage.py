@@ -79,4 +79,4 @@ class UsageMeter:
         used, hit_count = self._previous[limit]
         if self._urgent_calls or limit.hit_count > hit_count or limit.used - used > max(0, limit.maximum - used) // 8:
             return URGENT_BYTES_PER_CALL
-        return GROWING_BYTES_PER_CALL if limit.used > used else IDLE_BYTES_PER_CALL
+        return GROWING_BYTES_PER_CALL if limit.used > used or limit.is_half_used else IDLE_BYTES_PER_CALL

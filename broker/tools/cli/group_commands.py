@@ -40,7 +40,7 @@ def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int
     add(
         "--tenant",
         metavar="TENANT",
-        help="with --list or --all-groups: only groups created by this principal or address",
+        help="with --list or --all-groups: only groups created by this principal, such as User:etl, or address",
     )
     add(
         "--topic",
