@@ -407,6 +407,12 @@ class Connection:
             if len(self._resources.run_queue) > _MAX_POLLED_WHILE_QUEUED:
                 self._set_reading(False)
             return
+        now_ns = self._resources.monotonic_ns()
+        if self._resources.run_queue.is_congested(now_ns):
+            # New input has separate turns, so that it does not wait for all busy connections of its own tenant.
+            self._is_resume_scheduled = True
+            self._resources.run_queue.add(self._on_turn_to_read, f"new {self.context.tenant}")
+            return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)
         if large_frame is not None:
@@ -436,7 +442,12 @@ class Connection:
         else:
             if buffered_bytes:
                 shared_buffer[:buffered_bytes] = self.recv_buffer
-            self._process_frames(shared_buffer, buffered_bytes + received_bytes)
+            self._process_frames(shared_buffer, buffered_bytes + received_bytes, now_ns)
+
+    def _on_turn_to_read(self) -> None:
+        self._on_scheduled_resume()
+        if self._is_reading and not self.closed:
+            self._on_readable()
 
     def _set_recv_buffer(self, data: memoryview) -> None:
         self.recv_buffer = data
@@ -485,7 +496,7 @@ class Connection:
 
     # --- request processing ---
 
-    def _process_frames(self, buffer: memoryview, end: int) -> None:
+    def _process_frames(self, buffer: memoryview, end: int, now_ns: int) -> None:
         """Process the frames in buffer[:end] for up to one time slice, and keep the rest in `recv_buffer`."""
         if self._is_waiting_for_memory:
             self._finish_iteration()
@@ -493,7 +504,7 @@ class Connection:
         resources = self._resources
         memory = resources.request_memory
         threshold = RESTRICTED_THRESHOLD_BYTES if memory.is_buffering_restricted else LARGE_FRAME_THRESHOLD_BYTES
-        time_slice_end_ns = resources.monotonic_ns() + TIME_SLICE_NS
+        time_slice_end_ns = now_ns + TIME_SLICE_NS
         position = 0
         while end - position >= SIZE_PREFIX_BYTES and self._can_process(buffer, position + SIZE_PREFIX_BYTES, end):
             size: int = unpack_size(buffer, position)[0]
@@ -518,9 +529,6 @@ class Connection:
                 not is_small and buffer is resources.shared_buffer and resources.run_queue.is_overrun
             ):
                 self._schedule_resume()
-                break
-            if not position and resources.run_queue.is_congested(time_slice_end_ns - TIME_SLICE_NS):
-                self._schedule_resume(is_first_slice=True)
                 break
             position = start + size
             self._process_frame(buffer[start:position], time_slice_end_ns)
@@ -627,7 +635,7 @@ class Connection:
         if not pending:
             self._finish_iteration()
 
-    def _schedule_resume(self, *, skip_queue: bool = False, is_first_slice: bool = False) -> None:
+    def _schedule_resume(self, *, skip_queue: bool = False) -> None:
         """Continue at this connection's turn, or in the next event loop iteration. Nothing is received until then."""
         if self._is_resume_scheduled:
             return
@@ -635,9 +643,7 @@ class Connection:
         if skip_queue:
             self._resources.loop.call_soon(self._on_scheduled_resume)
         else:
-            # New requests have separate turns, so that they do not wait for all busy connections of their own tenant.
-            tenant = self.context.tenant
-            self._resources.run_queue.add(self._on_scheduled_resume, f"new {tenant}" if is_first_slice else tenant)
+            self._resources.run_queue.add(self._on_scheduled_resume, self.context.tenant)
 
     def _on_scheduled_resume(self) -> None:
         self._is_resume_scheduled = False
@@ -649,7 +655,12 @@ class Connection:
 
     def _resume(self) -> None:
         """Process buffered requests, then resume reading."""
-        self._process_frames(self.recv_buffer, len(self.recv_buffer))
+        now_ns = self._resources.monotonic_ns()
+        if self.recv_buffer and self._resources.run_queue.is_congested(now_ns):
+            self._schedule_resume()
+            self._finish_iteration()
+        else:
+            self._process_frames(self.recv_buffer, len(self.recv_buffer), now_ns)
 
     def _finish_iteration(self) -> None:
         """Flush responses, then close the connection if it is finished, or else pause or resume reading."""

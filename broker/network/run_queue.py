@@ -23,6 +23,8 @@ MAX_OVERRUN_NS: Final = 10_000_000
 """Time per event loop iteration for requests that overrun their time slice. Further expensive ones are queued."""
 CONGESTION_CHECK_INTERVAL_NS: Final = 5_000_000
 """An event loop iteration that spans two checks is congested, and its further requests are queued."""
+UNCHECKED_REQUESTS: Final = 16
+"""This many requests pass after a check that found no congestion, because a check costs an event loop iteration."""
 MAX_LATE_REQUESTS: Final = 3
 """This many still start immediately, because the cause may be a single slow request."""
 
@@ -70,6 +72,7 @@ class RunQueue:
         self._callbacks: TenantQueue[Callable[[], None]] = TenantQueue()
         self._is_running = False
         self._next_check_ns = 0
+        self._unchecked_count = UNCHECKED_REQUESTS
         self._is_iteration_checked = False
         self._late_count = 0
         self._is_scheduled = False
@@ -103,12 +106,16 @@ class RunQueue:
         if self._is_iteration_checked:
             self._late_count += 1
             return self._late_count > MAX_LATE_REQUESTS
+        if self._unchecked_count:
+            self._unchecked_count -= 1
+            return False
         self._is_iteration_checked = True
         self._next_check_ns = now_ns + CONGESTION_CHECK_INTERVAL_NS
         asyncio.get_running_loop().call_soon(self._reset_check)
         return False
 
     def _reset_check(self) -> None:
+        self._unchecked_count = 0 if self._late_count else UNCHECKED_REQUESTS
         self._is_iteration_checked = False
         self._late_count = 0
 

@@ -85,7 +85,7 @@ MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 MIN_CPU_POOL_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
 
-BATCHES_PER_STEP: Final = 2048
+BATCHES_PER_STEP: Final = 512
 """A request with more batches yields to the event loop while its partitions are resolved and verified."""
 
 ProduceResult = ProduceCall | DelayedProduce | None

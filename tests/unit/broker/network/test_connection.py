@@ -226,6 +226,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
     with ExitStack() as stack:
         for number, payload in enumerate(payloads):
             client, server = map(stack.enter_context, socket.socketpair())
+            server.setblocking(False)
             client.sendall(frame(payload))
             connection = Connection(peer.shared, PlaintextTransport(server), LISTENER, "127.0.0.1", number)
             stack.callback(connection.close)
