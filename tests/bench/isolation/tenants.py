@@ -113,7 +113,10 @@ def request_page_with_long_client_id(bench: Bench) -> None:
         client, topic = attacker.connect(), attacker.create_topic(500, "t")
         client.client_id = "\x01" * 32_000  # JSON needs six bytes for each
         assignment = struct.pack(">hihsi500ii", 0, 1, 1, topic.encode(), 500, *range(500), -1)
-        RawClassicMember(client, "g", [("range", subscription(topic))]).become_stable(assignment)
+        member = RawClassicMember(client, "g", [("range", subscription(topic))])
+        member.become_stable(assignment)
+        for partition in range(500):  # each row of offsets names the client
+            assert member.commit(topic, 0, partition=partition) == 0
         for accept in ("application/json", "text/html"):
             with run.measure(f"a group with a 32 KB client id and 500 partitions as {accept}"):
                 status, text, _ = attacker.http("/groups/g", headers={"Accept": accept})

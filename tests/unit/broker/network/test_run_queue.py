@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from odradek.broker.network.route import TIME_SLICE_NS
-from odradek.broker.network.run_queue import MAX_OVERRUN_NS, RunQueue
+from odradek.broker.network.run_queue import MAX_OVERRUN_NS, UNCHECKED_REQUESTS, RunQueue
 from odradek.broker.runtime import slicing
 from tests.support.socket_peer import SocketPeer, create_resources
 from tests.support.waiting import wait_until
@@ -60,7 +60,7 @@ async def test_many_readable_connections_do_not_delay_another_tenant() -> None:
     await wait_until(lambda: len(served) == len(peers))
     for peer in peers:
         peer.close()
-    assert served.index("light") < 20
+    assert served.index("light") < UNCHECKED_REQUESTS + 12
 
 
 async def test_busy_handlers_take_turns_by_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
