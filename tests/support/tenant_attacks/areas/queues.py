@@ -40,12 +40,13 @@ def queue_large_responses(attacker: Tenant, maximum: int) -> None:
 @AREA.attack("waiting.request.bytes")
 def queue_large_requests(attacker: Tenant, maximum: int) -> None:
     frame = build_large_request(attacker)
+    count = 3 * maximum // len(frame) // 2
 
     def send() -> None:
-        with attacker.connect() as client:  # the request outlives its connection
-            client.socket.sendall(frame)
+        # A round trip between frames keeps them from filling the receive buffers, which would give them reservations.
+        for client in [attacker.connect() for _ in range(count)]:
+            with client:  # the request outlives its connection
+                client.request("metadata", 1, topics=[])
+                client.socket.sendall(frame)
 
-    for client in [attacker.connect() for _ in range(3 * maximum // len(frame) // 2)]:
-        with client:
-            client.socket.sendall(frame)
-    attacker.repeat(send, 3)
+    attacker.repeat(send, 2)
