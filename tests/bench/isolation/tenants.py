@@ -115,8 +115,9 @@ def request_page_with_long_client_id(bench: Bench) -> None:
         assignment = struct.pack(">hihsi500ii", 0, 1, 1, topic.encode(), 500, *range(500), -1)
         member = RawClassicMember(client, "g", [("range", subscription(topic))])
         member.become_stable(assignment)
-        for partition in range(500):  # each row of offsets names the client
-            assert member.commit(topic, 0, partition=partition) == 0
+        for index in range(500):  # each row of offsets names the client
+            row = {"partition_index": index, "committed_offset": 0, "committed_metadata": ""}
+            assert member.commit(topic, 0, topics=[{"name": topic, "partitions": [row]}]) == 0
         for accept in ("application/json", "text/html"):
             with run.measure(f"a group with a 32 KB client id and 500 partitions as {accept}"):
                 status, text, _ = attacker.http("/groups/g", headers={"Accept": accept})
