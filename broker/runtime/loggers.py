@@ -32,6 +32,7 @@ CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range
 """Translation table for control characters that terminals or log collectors would interpret."""
 
 MAX_RECENT_ENTRIES = 50
+MAX_MESSAGE_LENGTH = 8192
 MAX_TEXT_LENGTH = 500
 
 
@@ -39,8 +40,11 @@ class SingleLineFormatter(logging.Formatter):
     """Keeps each message on one line, since it may contain client input. Tracebacks are unaffected."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """Format the message with control characters escaped."""
-        record.message = record.message.translate(CONTROL_CHAR_ESCAPES)
+        """Format the message with control characters escaped, and without its middle if it is too long."""
+        message, half = record.message, MAX_MESSAGE_LENGTH // 2
+        if len(message) > MAX_MESSAGE_LENGTH:
+            message = f"{message[:half]}[{len(message) - MAX_MESSAGE_LENGTH} characters omitted]{message[-half:]}"
+        record.message = message.translate(CONTROL_CHAR_ESCAPES)
         return super().formatMessage(record)
 
 
