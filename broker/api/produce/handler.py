@@ -52,6 +52,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import (
@@ -194,12 +195,13 @@ class ProduceApi:
         return self._resume(progress)
 
     async def produce_in_steps(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
-        """Like `produce`, but yield to the event loop after each BATCHES_PER_STEP. The context must own the records."""
+        """Like `produce`, but yield to the event loop between steps. The context must own the records."""
         appends: list[_Append] = []
-        for start in range(0, len(call.batches), BATCHES_PER_STEP):
-            step = _Progress(
-                call, context, self._resolve_partitions(call, context, call.batches[start : start + BATCHES_PER_STEP])
-            )
+        time_slice = TimeSlice.for_scan(self._monotonic_ns)
+        # The steps of a transaction are larger, because each can need a request to another broker for verification.
+        size = BATCHES_PER_STEP // 8 if call.transactional_id is None else BATCHES_PER_STEP
+        for start in range(0, len(call.batches), size):
+            step = _Progress(call, context, self._resolve_partitions(call, context, call.batches[start : start + size]))
             if call.transactional_id is not None:
                 self._plan_verification(step)
             if call.batches[0].error is not None and call.batches[0].error is call.batches[-1].error:
@@ -208,7 +210,7 @@ class ProduceApi:
             if wait is not None:
                 await wait()
             appends += step.appends
-            await asyncio.sleep(0)
+            await time_slice.maybe_yield()
         return await self._resume(_Progress(call, context, appends))
 
     def _advance(self, progress: _Progress) -> bool:
