@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from odradek.broker.coordinator.runtime.internal_topics import partition_for
+from odradek.broker.network.route import RequestContext
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.leave_group import LeaveGroupRequest, MemberIdentity
 from odradek.protocol.messages.list_groups import ListGroupsRequest
-from tests.support.sim.groups import GroupRig, StorageDown
+from tests.support.sim.groups import LISTENER, GroupRig, StorageDown
 from tests.support.sim.members import heartbeat_request, join_request, leave_request, sync_request
 from tests.support.waiting import settle
 
@@ -69,6 +70,21 @@ async def test_invalid_join_is_rejected_without_creating_group(version: int) -> 
     assert await code(protocols=()) == E.INCONSISTENT_GROUP_PROTOCOL
     assert await code(protocol_type="") == E.INCONSISTENT_GROUP_PROTOCOL
     assert (await harness.call(ListGroupsRequest(), 5)).groups == [], "a rejected join must not create a group"
+
+
+async def test_waiting_join_does_not_keep_duplicate_protocols() -> None:
+    harness = GroupRig()
+    leader = await join_and_sync(harness)
+    request = join_request(protocols=("range", "range"))
+    request.protocols[1].metadata = b"duplicate"
+    context = RequestContext(1, LISTENER, "127.0.0.1", request.API_KEY, 3)
+    waiting = harness.tasks.spawn("request", harness.routes[request.API_KEY].handler(request, context))
+    await settle()
+    assert not waiting.done()
+    assert not request.protocols
+    response = await complete_join(harness, member_id=leader.member_id)
+    assert [member.metadata for member in response.members] == [b"meta", b"meta"]
+    assert (await waiting).error_code == E.NONE
 
 
 @pytest.mark.parametrize("version", range(10))
