@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import islice
 from types import NoneType
 from typing import NamedTuple, TypeVar
 
@@ -44,7 +45,7 @@ from odradek.broker.metadata.errors import (
     TopicAlreadyExists,
     TopicDeletionDisabled,
 )
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.image import GROUP_RESOURCE, MetadataImage
 from odradek.broker.metadata.log import Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.topic_names import protected_topics
@@ -67,6 +68,8 @@ Planner = Callable[[MetadataImage, TopicControlContext], ControllerResult[R]]
 
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
+_CONFIG_CHARACTERS_PER_ENTRY = 100
+_MEASURED_RESOURCES_PER_ENTRY = 20
 
 SLOT_TIMEOUT_S = 60.0
 AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
@@ -214,7 +217,9 @@ class Controller(ABC):
                 ),
                 validate_only=validate_only,
                 size=sum(
-                    max(t.num_partitions, default_count) + len(t.assignments) + len(t.configs)
+                    max(t.num_partitions, default_count)
+                    + len(t.assignments)
+                    + _count_config_entries(value for _, value in t.configs)
                     for t in topics[: MAX_INLINE_OPERATION_SIZE + 1]
                 ),
             )
@@ -331,13 +336,16 @@ class Controller(ABC):
         """
         if not entries:
             return []
+        size = len(entries) + _count_config_entries(change.value for entry in entries for change in entry.changes)
+        if any(entry.resource[0] == GROUP_RESOURCE for entry in entries):
+            size += len(self.image.configs) // _MEASURED_RESOURCES_PER_ENTRY
         return await self._execute_in_turn(
             tenant,
             lambda image, policy: plan_alter_configs(
                 image, entries, policy.resolver(image), self._node_id, self._protected_topics
             ),
             validate_only=validate_only,
-            size=sum(1 + len(entry.changes) for entry in entries),
+            size=size,
         )
 
     async def auto_create_topics(
@@ -435,6 +443,13 @@ class Controller(ABC):
 
     def _new_topic_id(self) -> bytes:
         return random_uuid(self._rng.random_bytes)
+
+
+def _count_config_entries(values: Iterable[str | None]) -> int:
+    """Estimate the operation size of config values. A long value, such as a list, counts as several entries."""
+    return sum(
+        1 + len(value or "") // _CONFIG_CHARACTERS_PER_ENTRY for value in islice(values, MAX_INLINE_OPERATION_SIZE + 1)
+    )
 
 
 def estimate_record_count(image: MetadataImage) -> int:

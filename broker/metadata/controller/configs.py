@@ -45,6 +45,10 @@ from odradek.config.validation import (
 )
 from odradek.protocol.stored.cluster import ConfigRecord
 
+MAX_GROUP_CONFIGS_SIZE = 8_000_000
+"""In characters, for all groups together. A group need not exist to have configs, so no other limit covers them."""
+_CONFIG_OVERHEAD = 200
+
 _OPERATIONS = frozenset(AlterConfigOpType)
 _NOT_A_LIST_TEMPLATE = "Can't {operation} to key {key} because its type is not LIST."
 
@@ -89,6 +93,31 @@ class ScheduledDeliveryValidator:
         yield from self._altered_topics.items()
 
 
+class _GroupConfigLimit:
+    """Enforces MAX_GROUP_CONFIGS_SIZE across the resources of one request."""
+
+    def __init__(self, image: MetadataImage) -> None:
+        self._configs = image.configs
+        self._size: int | None = None  # measured on first use
+
+    def update(self, name: str, current: Mapping[str, str], updated: Mapping[str, str]) -> None:
+        """Record a group's new configs, or raise PolicyViolation if they grow beyond the limit."""
+        if self._size is None:
+            self._size = sum(
+                _measure_configs(group, values)
+                for (resource_type, group), values in self._configs.items()
+                if resource_type == GROUP_RESOURCE
+            )
+        growth = _measure_configs(name, updated) - _measure_configs(name, current)
+        if growth > 0 and self._size + growth > MAX_GROUP_CONFIGS_SIZE:
+            raise PolicyViolation("The configs of all groups together are too large. Delete those of unused groups.")
+        self._size += growth
+
+
+def _measure_configs(name: str, values: Mapping[str, str]) -> int:
+    return len(values) * (_CONFIG_OVERHEAD + len(name)) + sum(map(len, values.values()))
+
+
 class ConfigChange(NamedTuple):
     """An operation on one config key."""
 
@@ -128,6 +157,7 @@ def plan_alter_configs(
     """
     counts = Counter(resource_change.resource for resource_change in resource_changes)
     delivery_validator = ScheduledDeliveryValidator(image, resolver)
+    group_limit = _GroupConfigLimit(image)
     records: list[object] = []
     results: list[AlterConfigResult] = []
     for resource_change in resource_changes:
@@ -135,7 +165,9 @@ def plan_alter_configs(
             check_well_formed(resource_change, counts[resource_change.resource])
             if resource_change.resource[0] == TOPIC_RESOURCE and resource_change.resource[1] in protected:
                 _check_keeps_fixed_configs(resource_change)
-            records.extend(_plan_resource_change(image, resource_change, resolver, node_id, delivery_validator))
+            records.extend(
+                _plan_resource_change(image, resource_change, resolver, node_id, delivery_validator, group_limit)
+            )
         except MetadataError as error:
             results.append(AlterConfigResult(resource_change.resource, error.detached()))
         else:
@@ -176,6 +208,7 @@ def _plan_resource_change(
     resolver: ConfigResolver,
     node_id: int,
     delivery_validator: ScheduledDeliveryValidator,
+    group_limit: _GroupConfigLimit,
 ) -> Iterator[ConfigRecord]:
     resource_type, name = resource_change.resource
     current = image.configs.get(resource_change.resource, {})
@@ -195,6 +228,7 @@ def _plan_resource_change(
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
         updated = _alter_group_configs(resource_change, current, resolver)
+        group_limit.update(name, current, updated)
     elif resource_type == CLIENT_METRICS_RESOURCE:
         if not name:
             raise InvalidRequest("Subscription name can't be empty")
