@@ -309,10 +309,21 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     ):
         # The crashed process may not have fsynced its directory entries, so the next flush must.
         state.is_dir_dirty = state.is_parent_dir_dirty = True
+    if state.config.flushes_every_append and recovery_point < log_end_offset:
+        _sync_recovered_records(state, recovery_point)
     state.producers.on_high_watermark_updated(state.offsets.high_watermark)
     state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
         segment.release_files()
+
+
+def _sync_recovered_records(state: LogState, recovery_point: int) -> None:
+    """Fsync the records that a killed process was about to flush, because loading makes them visible to consumers."""
+    for segment in state.segments.from_offset(recovery_point):
+        segment.log.open().sync()
+        segment.release_files()
+    state.fs.sync_dir(state.path)
+    state.fs.sync_dir(os.path.dirname(state.path))
 
 
 def _find_log_start(state: LogState, parameters: LoadParameters) -> int:

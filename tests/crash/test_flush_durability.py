@@ -290,6 +290,19 @@ def test_recovered_epochs_survive_leader_change_and_clean_shutdown(disk):
     assert disk.open(clean=True).epoch_entries() == [(0, 0)]
 
 
+@pytest.mark.parametrize("count", [1, 6])
+def test_records_that_a_restart_exposes_survive_if_every_append_is_flushed(disk, count):
+    def check(recovered: PartitionLog) -> None:
+        assert recovered.log_end_offset == count
+
+    config = replace(CONFIG, flush_on_append=True)
+    log = disk.open(config)
+    append_batches(log, count)
+    log.close_without_flush()
+    check(disk.open(config))
+    disk.after_power_failures(check, config)
+
+
 def test_power_failure_after_truncation_keeps_remaining_epochs(disk):
     log = disk.open()
     for epoch in range(3):
