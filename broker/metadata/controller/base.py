@@ -337,6 +337,8 @@ class Controller(ABC):
         if not entries:
             return []
         size = len(entries) + _count_config_entries(change.value for entry in entries for change in entry.changes)
+        stored = (self.image.configs.get(entry.resource, {}) for entry in entries[:MAX_INLINE_OPERATION_SIZE])
+        size += _count_config_entries(value for configs in stored for value in configs.values())  # validated again
         if any(entry.resource[0] == GROUP_RESOURCE for entry in entries):
             size += len(self.image.configs) // _MEASURED_RESOURCES_PER_ENTRY
         return await self._execute_in_turn(
