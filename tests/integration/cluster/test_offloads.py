@@ -261,8 +261,10 @@ async def test_restored_log_equals_an_uninterrupted_one(
     search, end_offset = node.reader.timestamps, expected.log_end_offset
     for timestamp in range(NOW, NOW + 1100, 50):
         reference = offset_for_timestamp(expected, timestamp, max_offset=end_offset)
-        assert await search.find_offset(owned.partition, timestamp) == reference
-    assert await search.find_max_timestamp(owned.partition, 0) == offset_of_max_timestamp(expected, end_offset)
+        assert await search.find_offset(owned.partition, timestamp, "tenant") == reference
+    assert await search.find_max_timestamp(owned.partition, 0, "tenant") == offset_of_max_timestamp(
+        expected, end_offset
+    )
     expected.close()
 
 
