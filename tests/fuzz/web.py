@@ -16,6 +16,7 @@ from tqdm import tqdm
 
 from odradek.broker.web.console import FormPath
 from odradek.broker.web.console.records.query import RecordQuery
+from odradek.testing.certificates import CertificateAuthority
 from tests.fuzz.generator import mutate
 from tests.fuzz.live import HANG_TIMEOUT_S
 from tests.support import batches
@@ -25,8 +26,8 @@ from tests.support.offsets import commit
 from tests.support.ports import free_port
 from tests.support.raw_client import eventually
 from tests.support.sasl import plain_jaas_config
-from tests.support.tenant_attacks.areas.web import enable_https
 from tests.support.tenant_attacks.deployment import create_tls_context
+from tests.support.tls import store_properties
 from tests.support.tokens import TokenIssuer
 
 NAME = "fuzzed"
@@ -73,7 +74,9 @@ def run(directory: Path, request_count: int, seed: int) -> Counter[str]:
 
 
 def _start(broker: BrokerProcess) -> None:
-    enable_https(broker)
+    broker.directory.mkdir(parents=True, exist_ok=True)
+    broker.properties |= store_properties(broker.directory, CertificateAuthority())
+    broker.properties["odradek.http.ssl.enable"] = "true"
     broker.properties["listeners"] += f",SASL_PLAINTEXT://{broker.host}:{free_port()}"
     broker.properties |= {
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
