@@ -31,6 +31,7 @@ COMMITS = st.builds(
         st.sampled_from([-1, -1, 5]),
         st.sampled_from([bytes(16), bytes(range(16))]),
         st.just(""),
+        st.just(""),
         st.just(-1),
     ),
 )
@@ -107,6 +108,7 @@ def test_offset_decoders_agree_with_the_generic_codec(record, byte):
             v.commit_timestamp,
             v.expire_timestamp,
             v.topic_id,
+            "",
             "",
             7,
         )
