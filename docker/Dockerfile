@@ -25,11 +25,13 @@ COPY protocol protocol
 COPY storage storage
 COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
+# Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses.
 RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
     && rm -r /opt/odradek/lib/python3*/site-packages/Cryptodome/SelfTest \
         /opt/odradek/lib/python3*/site-packages/tornado/test /opt/odradek/lib/python3*/site-packages/asyncpg/_testbase \
+        /opt/odradek/lib/python3*/site-packages/zstandard/*_cffi.* \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib

@@ -148,6 +148,11 @@ def test_image_has_the_security_libraries_and_ca_certificates(make_container: Co
     assert int(make_container().run("python", "-c", code)) > 0
 
 
+def test_image_keeps_a_working_zstandard_backend(make_container: ContainerFactory) -> None:
+    code = "import zstandard; print(zstandard.decompress(zstandard.compress(b'record')).decode())"
+    assert make_container().run("python", "-c", code) == "record\n"
+
+
 def test_standard_clients_work_and_data_survives_container(
     make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path
 ) -> None:
