@@ -379,8 +379,12 @@ def expired_offsets(
             continue
         for partition, committed in partitions.items():
             override_ms = tenant_retention_ms.get(committed.sender)
-            is_evicted = override_ms is not None and is_offset_expired(
-                group, committed._replace(expire_timestamp_ms=NO_TIMESTAMP), now_ms=now_ms, retention_ms=override_ms
+            is_evicted = (
+                override_ms is not None
+                and now_ms - committed.commit_timestamp_ms >= override_ms  # an empty group can receive commits
+                and is_offset_expired(
+                    group, committed._replace(expire_timestamp_ms=NO_TIMESTAMP), now_ms=now_ms, retention_ms=override_ms
+                )
             )
             if is_evicted or is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
                 key = OffsetKey(group.group_id, topic, partition)

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from odradek.broker.coordinator.errors import CoordinatorError
-from odradek.broker.coordinator.group.classic.requests import JoinRequest, SyncRequest
+from odradek.broker.coordinator.group.classic.requests import JoinRequest, LeavingMember, SyncRequest
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.runtime.fair_queue import FairQueue
@@ -37,6 +37,17 @@ async def join(rig, tenants, metadata=b"", assignment=b"", protocol_type="consum
     assignments = {last.member_id: assignment}
     await rig.coordinator.sync(SyncRequest("g", 1, leader.member_id, tenants[0], None, None, assignments, tenants[0]))
     return leader.error
+
+
+async def send_join(rig, metadata=b"", **fields):
+    request = JoinRequest("g", "", None, "c", "h", 30_000, 30_000, "consumer", (("range", metadata),), tenant="a")
+    task = rig.tasks.spawn("join", rig.coordinator.join(request._replace(requires_known_member_id=False, **fields)))
+    await rig.time.advance(100)
+    return await task
+
+
+def subscription(topic_count):
+    return encode_versioned(ConsumerProtocolSubscription(topics=list(map(str, range(topic_count)))), 0)
 
 
 def heartbeat(tenant, *topics, group="g", **fields):
@@ -177,3 +188,15 @@ async def test_retention_of_the_holder_keeps_an_offset_that_another_tenant_has_c
         rig = rig.restarted()
     await rig.coordinator.expire_tenants({"a": 0})
     assert list(rig.coordinator.committed_offsets("g")["t"]) == [0]
+
+
+async def test_retention_of_a_tenant_keeps_a_recent_commit_to_a_group_that_has_long_been_empty():
+    rig = GroupRig()
+    await join(rig, ["a"])
+    await rig.coordinator.leave("g", [LeavingMember("", "a", None)])
+    await rig.time.advance(5000)
+    await commit(rig, "a")
+    for is_kept in (True, False):
+        await rig.coordinator.expire_tenants({"a": 1000})
+        assert bool(rig.coordinator.committed_offsets("g")) is is_kept
+        await rig.time.advance(1000)
