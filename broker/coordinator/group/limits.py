@@ -38,9 +38,10 @@ def admit_join(admission: Admission, group: AnyGroup | None, request: JoinReques
     """Charge for a JoinGroup request, or raise CoordinatorError. Return it with the member's holder as its tenant."""
     member = _find_member(group, request.member_id, request.group_instance_id)
     member_id = request.member_id or request.group_instance_id or request.client_id
-    size = _member_bytes(
-        (member_id, request.group_instance_id, request.client_id, request.protocol_type), request.protocols
-    )
+    instance_id, client_id = request.group_instance_id, request.client_id
+    if request.member_id and isinstance(member, ClassicGroupMember):  # a member that rejoins keeps these
+        instance_id, client_id = member.group_instance_id, member.client_id
+    size = _member_bytes((member_id, instance_id, client_id, request.protocol_type), request.protocols)
     holder, previous_size = request.tenant, 0
     if member is not None:
         holder, previous_size = member.tenant, _stored_member_bytes(member)
@@ -75,7 +76,7 @@ def admit_heartbeat(
 ) -> ConsumerHeartbeatRequest:
     """Charge for a heartbeat, or raise CoordinatorError. Return it with the member's holder as its tenant."""
     member = _find_member(group, request.member_id, request.instance_id)
-    names, regex, rack_id = request.topic_names, request.topic_regex, request.rack_id
+    names, regex, rack_id, instance_id = request.topic_names, request.topic_regex, request.rack_id, request.instance_id
     if request.epoch != JOIN_GROUP_MEMBER_EPOCH:
         if request.epoch < 0 or not isinstance(member, ConsumerGroupMember):
             return request  # leaving or unknown
@@ -89,7 +90,8 @@ def admit_heartbeat(
         admit_group(admission, request.group_id)
     if isinstance(member, ConsumerGroupMember):  # omitted fields are unchanged
         names, regex, rack_id = names or member.topic_names, regex or member.topic_regex, rack_id or member.rack_id
-    size = _member_bytes((request.member_id, request.instance_id, request.client_id, rack_id, regex), (), names or ())
+        instance_id = instance_id or member.instance_id
+    size = _member_bytes((request.member_id, instance_id, request.client_id, rack_id, regex), (), names or ())
     holder, previous_size = (request.tenant, 0) if member is None else (member.tenant, _stored_member_bytes(member))
     return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
 

@@ -200,3 +200,18 @@ async def test_retention_of_a_tenant_keeps_a_recent_commit_to_a_group_that_has_l
         await rig.coordinator.expire_tenants({"a": 1000})
         assert bool(rig.coordinator.committed_offsets("g")) is is_kept
         await rig.time.advance(1000)
+
+
+@pytest.mark.parametrize("omitted", ["client id", "classic instance id", "consumer instance id"])
+async def test_member_cannot_grow_by_omitting_a_field_that_stays_stored(omitted):
+    rig, long = GroupRig(), "x" * 20_000
+    if omitted == "consumer instance id":
+        await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t", instance_id=long))
+        grow = rig.coordinator.consumer_group_heartbeat(heartbeat("a", *map(str, range(100))))
+    else:
+        fields = {"client_id": long} if omitted == "client id" else {"group_instance_id": long}
+        joined = await send_join(rig, **fields)
+        grow = send_join(rig, bytes(15_000), member_id=joined.member_id)
+    rig.limits.members.resize(1)
+    with pytest.raises(CoordinatorError, match="share"):
+        await grow
