@@ -34,7 +34,7 @@ def admit_group(admission: Admission, group_id: str) -> None:
     admission.acquire(admission.limits.groups, _group_bytes(group_id))
 
 
-def admit_join(admission: Admission, group: AnyGroup | None, request: JoinRequest) -> JoinRequest:
+def admit_join(admission: Admission, group: ClassicGroup | None, request: JoinRequest) -> JoinRequest:
     """Charge for a JoinGroup request, or raise CoordinatorError. Return it with the member's holder as its tenant."""
     member = _find_member(group, request.member_id, request.group_instance_id)
     member_id = request.member_id or request.group_instance_id or request.client_id
@@ -45,16 +45,23 @@ def admit_join(admission: Admission, group: AnyGroup | None, request: JoinReques
     holder, previous_size = request.tenant, 0
     if member is not None:
         holder, previous_size = member.tenant, _stored_member_bytes(member)
-    elif isinstance(group, ClassicGroup) and request.member_id in group.pending_members:
+    elif group is not None and request.member_id in group.pending_members:
         holder, previous_size = group.pending_members[request.member_id].tenant, _member_bytes((request.member_id,))
-    elif request.member_id and not isinstance(group, ConsumerGroup):
+    elif request.member_id:
         return request  # an unknown member id is rejected
     elif group is None:
         admit_group(admission, request.group_id)
     only_gets_id = not request.member_id and request.group_instance_id is None and request.requires_known_member_id
     if only_gets_id and size <= admission.limits.members.available(request.tenant):
-        size = 0 if isinstance(group, ConsumerGroup) else _member_bytes((member_id,))
+        size = _member_bytes((member_id,))
     return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
+
+
+def admit_classic_member(admission: Admission, group: ConsumerGroup, member: ConsumerGroupMember) -> str:
+    """Charge for a classic member of a consumer group and return its holder, or raise CoordinatorError."""
+    old = _find_member(group, member.member_id, member.instance_id)
+    holder, previous_size = (admission.tenant, 0) if old is None else (old.tenant, _stored_member_bytes(old))
+    return _admit_member(admission, _stored_member_bytes(member), holder, previous_size)
 
 
 def admit_sync(admission: Admission, group: ClassicGroup, request: SyncRequest) -> SyncRequest:

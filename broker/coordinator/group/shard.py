@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -50,6 +51,7 @@ from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeat
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.coordinator.group.dormant import DORMANT_GROUP_RECORD_TYPES, DormantGroups
 from odradek.broker.coordinator.group.limits import (
+    admit_classic_member,
     admit_group,
     admit_heartbeat,
     admit_join,
@@ -432,12 +434,13 @@ class GroupCoordinatorShard:
             return CoordinatorResult(None)
         group = self.consumer_groups.get(request.group_id)
         with Admission(self._limits, request.tenant) as admission:
-            request = admit_join(admission, self.find_group(request.group_id), request)
             respond = _cancel_on_rejection(admission, respond)
             if group is None:
+                request = admit_join(admission, self.classic_groups.get(request.group_id), request)
                 result = self.classic_manager.join(request, respond)
             else:
-                result = self.consumer_manager.classic_member_handler.join(group, request, respond)
+                admit = partial(admit_classic_member, admission, group)
+                result = self.consumer_manager.classic_member_handler.join(group, request, respond, admit)
         return result
 
     def sync(self, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:

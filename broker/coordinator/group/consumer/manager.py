@@ -89,6 +89,8 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 SpawnTask = Callable[[str, Coroutine[Any, Any, None]], object]
+AdmitMember = Callable[[ConsumerGroupMember], str]
+"""Charges for a new or changed member and returns its holder, or raises CoordinatorError."""
 
 
 class MemberUpdate:
@@ -545,21 +547,26 @@ class ClassicMemberHandler:
 
     # -- join -------------------------------------------------------------------------------------------------------
 
-    def join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
+    def join(
+        self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback, admit: AdmitMember
+    ) -> CoordinatorResult[None]:
         """Handle JoinGroup by adding the member or advancing its reconciliation.
 
         Args:
             group: The consumer group that the classic member joins.
             request: The decoded request.
             respond: Receives the response. Coordinator errors are passed to it as error codes instead of being raised.
+            admit: Charges for the member, whose parsed subscription can be far larger than the request.
         """
         try:
-            return self._join(group, request, respond)
+            return self._join(group, request, respond, admit)
         except CoordinatorError as error:
             respond(JoinResult(error.error_code, request.member_id))
             return CoordinatorResult(None)
 
-    def _join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
+    def _join(
+        self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback, admit: AdmitMember
+    ) -> CoordinatorResult[None]:
         config = self._context.config
         if not config.allows_upgrade and not config.allows_downgrade:
             raise InconsistentGroupProtocol
@@ -579,13 +586,14 @@ class ClassicMemberHandler:
             old = self._membership.join_static_member(group, member_id, instance_id, records, is_classic=True)
         else:
             old = self._membership.validate_static_member(group, member_id, instance_id)
+        new = _apply_join_request(old, request, subscription)
         update = MemberUpdate(
             self._context,
             self._membership.timers,
             self._membership.assignment_manager,
             group,
             old,
-            _apply_join_request(old, request, subscription),
+            new._replace(tenant=admit(new)),
             records,
         )
         topic_names_changed = update.maybe_add_metadata_record()
@@ -783,7 +791,6 @@ def _apply_join_request(
         topic_regex="",
         client_id=request.client_id,
         client_host=request.client_host,
-        tenant=request.tenant,
         classic_info=ClassicMemberInfo(request.session_timeout_ms, request.protocols),
     )
 

@@ -215,3 +215,14 @@ async def test_member_cannot_grow_by_omitting_a_field_that_stays_stored(omitted)
     rig.limits.members.resize(1)
     with pytest.raises(CoordinatorError, match="share"):
         await grow
+
+
+async def test_classic_member_of_a_consumer_group_pays_for_its_parsed_subscription():
+    rig = GroupRig()
+    rig.limits.members.resize(30_000)
+    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t"))
+    assert (await send_join(rig, subscription(1000))).error is ErrorCode.GROUP_MAX_SIZE_REACHED
+    member_id = (await send_join(rig, subscription(100))).member_id
+    rig.limits.members.resize(1)
+    for count, error in ((100, ErrorCode.NONE), (101, ErrorCode.COORDINATOR_NOT_AVAILABLE)):
+        assert (await send_join(rig, subscription(count), member_id=member_id)).error is error
