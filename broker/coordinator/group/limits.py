@@ -16,7 +16,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, target_bytes
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
-from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES, topic_names_bytes
 from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
@@ -174,7 +174,7 @@ def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> in
 
 
 def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics: Collection[str] = ()) -> int:
-    size = sum(map(getsizeof, filter(None, texts))) + sum(map(str.__sizeof__, topics)) + ENTRY_BYTES * len(topics)
+    size = sum(map(getsizeof, filter(None, texts))) + topic_names_bytes(topics)
     size += sum(ENTRY_BYTES + getsizeof(name) + len(metadata) for name, metadata in protocols)
     return MEMBER_BYTES + max(size, MIN_METADATA_BYTES)
 

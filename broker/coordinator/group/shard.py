@@ -287,7 +287,7 @@ class GroupCoordinatorShard:
             raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
         with Admission(self._limits, request.tenant) as admission:
             request = admit_heartbeat(admission, self.find_group(request.group_id), request)
-            result = self.consumer_manager.membership.heartbeat(request)
+            result = self.consumer_manager.membership.heartbeat(request, admission)
         return result
 
     # -- replay -----------------------------------------------------------------------------------------------------

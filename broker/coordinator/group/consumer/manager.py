@@ -79,6 +79,7 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     serialize_assignment,
 )
 from odradek.broker.coordinator.group.records import classic_group_tombstone
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError
@@ -243,7 +244,9 @@ class ConsumerMembershipHandler:
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
 
-    def heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
+    def heartbeat(
+        self, request: ConsumerHeartbeatRequest, admission: Admission
+    ) -> CoordinatorResult[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat, responding with the member's epoch and assignment.
 
         Raises:
@@ -258,7 +261,7 @@ class ConsumerMembershipHandler:
         if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
             return self._leave(request)
         records: list[CoordinatorRecord] = []
-        group = self._get_or_create_group(request, records)
+        group = self._get_or_create_group(request, records, admission)
         self.validate_capacity(group, request.member_id)
         member_id = request.member_id or self._context.new_uuid()
         old = self._get_or_create_member(group, member_id, request, records)
@@ -296,7 +299,7 @@ class ConsumerMembershipHandler:
         )
 
     def _get_or_create_group(
-        self, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord]
+        self, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord], admission: Admission
     ) -> ConsumerGroup:
         """Return the group. A join creates it if necessary, or converts a classic group."""
         group_id = request.group_id
@@ -314,7 +317,7 @@ class ConsumerMembershipHandler:
         if classic_group.is_empty:
             records.append(classic_group_tombstone(group_id))
             return ConsumerGroup(group_id, classic_group.tenant)
-        return self._migrator.upgrade(classic_group, records)
+        return self._migrator.upgrade(classic_group, records, admission)
 
     def _complete_upgrade(self, group: ConsumerGroup) -> None:
         """If the group was just upgraded from classic, fail its pending requests and start new session timers.

@@ -28,6 +28,7 @@ from odradek.broker.coordinator.group.classic.manager import Rebalancer
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, JoinResult, SyncResult
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import INITIAL_GROUP_EPOCH, ConsumerGroup
+from odradek.broker.coordinator.group.consumer.limits import assignment_bytes
 from odradek.broker.coordinator.group.consumer.member import (
     ClassicMemberInfo,
     ConsumerGroupMember,
@@ -43,6 +44,8 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     serialize_assignment,
 )
 from odradek.broker.coordinator.group.records import classic_group_tombstone
+from odradek.broker.coordinator.group.sizes import MIN_METADATA_BYTES, topic_names_bytes
+from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, WriteCallback
 from odradek.protocol.errors import ErrorCode, ProtocolError
 
@@ -68,11 +71,14 @@ class GroupMigrator:
 
     # -- upgrade --
 
-    def upgrade(self, classic_group: ClassicGroup, records: list[CoordinatorRecord]) -> ConsumerGroup:
+    def upgrade(
+        self, classic_group: ClassicGroup, records: list[CoordinatorRecord], admission: Admission
+    ) -> ConsumerGroup:
         """Convert a classic group to a consumer group and append the conversion records.
 
         Raises:
             GroupIdNotFound: The group cannot be upgraded.
+            CoordinatorError: The parsed subscriptions and assignments exceed the sender's share.
         """
         group_id, config = classic_group.group_id, self._context.config
 
@@ -102,6 +108,9 @@ class GroupMigrator:
                     "is in use. Please refer to the documentation or switch to a default assignor before "
                     "re-attempting the upgrade.",
                 )
+            size = topic_names_bytes(converted.topic_names) + assignment_bytes(target)
+            growth = size - max(len(member.assignment), MIN_METADATA_BYTES)
+            admission.acquire(admission.limits.members, growth, ErrorCode.COORDINATOR_NOT_AVAILABLE)
             group.target_assignments[converted.member_id] = target
             group.update_member(converted)
         # The metadata hash stays unset, so that even the replacement of a static member bumps the group epoch. The

@@ -8,6 +8,7 @@ import pytest
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, LeavingMember, SyncRequest
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
+from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.runtime.fair_queue import FairQueue
 from odradek.broker.coordinator.runtime.regex import compile_regex
@@ -226,3 +227,15 @@ async def test_classic_member_of_a_consumer_group_pays_for_its_parsed_subscripti
     rig.limits.members.resize(1)
     for count, error in ((100, ErrorCode.NONE), (101, ErrorCode.COORDINATOR_NOT_AVAILABLE)):
         assert (await send_join(rig, subscription(count), member_id=member_id)).error is error
+
+
+@pytest.mark.parametrize(("topic_count", "partition_count"), [(1000, 1), (1, 1000)])
+async def test_upgrade_pays_for_the_parsed_subscriptions_and_assignments(topic_count, partition_count):
+    rig = GroupRig()
+    rig.limits.members.resize(30_000)
+    metadata = subscription(topic_count)
+    await join(rig, ["a"], metadata, serialize_assignment({"t": range(partition_count)}, subscription=metadata))
+    before = charged(rig)
+    with pytest.raises(CoordinatorError, match="share"):
+        await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t"))
+    assert charged(rig) == before and rig.coordinator.get_group("g").group_type == "classic"
