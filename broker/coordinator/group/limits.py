@@ -70,9 +70,9 @@ def admit_sync(admission: Admission, group: ClassicGroup, request: SyncRequest) 
         return request
     holder = admission.replace(
         admission.limits.members,
-        sum(_excess_bytes(request.assignments.get(member_id, b"")) for member_id in group.members),
+        _excess_bytes(group, sum(len(request.assignments.get(member_id, b"")) for member_id in group.members)),
         holder=group.assignment_tenant,
-        previous_size=sum(_excess_bytes(member.assignment) for member in group.members.values()),
+        previous_size=_stored_excess_bytes(group),
         code=ErrorCode.COORDINATOR_NOT_AVAILABLE,
     )
     return request._replace(tenant=holder)
@@ -115,8 +115,8 @@ def measure_group(limits: ResourceLimits, group: AnyGroup) -> Iterator[Usage]:
             yield limit, _member_bytes((member_id,)), pending.tenant
         for classic_member in list(group.members.values()):
             yield limit, _stored_member_bytes(classic_member) + MIN_METADATA_BYTES, classic_member.tenant
-            if excess := _excess_bytes(classic_member.assignment):
-                yield limit, excess, group.assignment_tenant
+        if group.members:
+            yield limit, _stored_excess_bytes(group), group.assignment_tenant
     elif group.members:
         yield limit, max(0, group.reserved_assignment_bytes - target_bytes(group)), group.assignment_tenant
         regexes = dict(group.resolved_regexes)  # each is held by its first subscriber
@@ -179,5 +179,11 @@ def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics
     return MEMBER_BYTES + max(size, MIN_METADATA_BYTES)
 
 
-def _excess_bytes(assignment: bytes) -> int:
-    return max(0, len(assignment) - MIN_METADATA_BYTES)
+def _stored_excess_bytes(group: ClassicGroup) -> int:
+    size = sum(len(member.assignment) for member in group.members.values())
+    return _excess_bytes(group, size + group.released_assignment_bytes)
+
+
+def _excess_bytes(group: ClassicGroup, total_bytes: int) -> int:
+    """Return the part of a group's assignments that its members do not pay for."""
+    return max(0, total_bytes - MIN_METADATA_BYTES * len(group.members))

@@ -198,6 +198,7 @@ class ClassicGroup:
         "protocol_name",
         "protocol_tenant",
         "protocol_type",
+        "released_assignment_bytes",
         "state",
         "state_timestamp_ms",
         "static_members",
@@ -211,6 +212,9 @@ class ClassicGroup:
         self.tenant = UNKNOWN_TENANT  # the tenant that created the group
         self.protocol_tenant = UNKNOWN_TENANT  # the tenant that chose the protocol type
         self.assignment_tenant = UNKNOWN_TENANT  # the tenant that sent the assignments
+        # The size of the assignments that were dropped since the last ones were stored. It stays reserved, so that the
+        # remaining members can take over the partitions at the limit.
+        self.released_assignment_bytes = 0
         self.join_timer = join_timer
         self.sync_timer = sync_timer
         self.state = ClassicGroupState.EMPTY
@@ -313,6 +317,8 @@ class ClassicGroup:
         member = self.members.pop(member_id, None)
         if member is not None:
             self._update_protocol_counts(member, -1)
+            released_bytes = self.released_assignment_bytes + len(member.assignment)
+            self.released_assignment_bytes = released_bytes if self.members else 0
             if member.join_callback is not None:
                 self.complete_join(member, JoinResult(ErrorCode.UNKNOWN_MEMBER_ID, ""))
             self.complete_sync(member, SyncResult(ErrorCode.UNKNOWN_MEMBER_ID))

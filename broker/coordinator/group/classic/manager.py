@@ -222,6 +222,7 @@ class Rebalancer:
     def reset_assignment(self, group: ClassicGroup, error: ErrorCode) -> None:
         """Clear all assignments and fail the pending SyncGroup requests."""
         for member in group.members.values():
+            group.released_assignment_bytes += len(member.assignment)
             member.assignment = b""
         self._send_sync_responses(group, error)
 
@@ -542,6 +543,7 @@ class ClassicGroupManager:
                 return
             for member in group.members.values():
                 member.assignment = assignments.get(member.member_id, b"")
+            group.released_assignment_bytes = 0
             group.transition_to(ClassicGroupState.STABLE, now_ms=self._now_ms())
             self._stats.rebalances["classic"] += 1
             self._rebalancer.propagate_assignment(group)

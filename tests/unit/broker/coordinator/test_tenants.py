@@ -239,3 +239,25 @@ async def test_upgrade_pays_for_the_parsed_subscriptions_and_assignments(topic_c
     with pytest.raises(CoordinatorError, match="share"):
         await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t"))
     assert charged(rig) == before and rig.coordinator.get_group("g").group_type == "classic"
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_classic_group_above_its_share_reassigns_the_partitions_of_a_member_that_left(is_interrupted):
+    rig = GroupRig(initial_rebalance_delay_ms=10)
+    await join(rig, ["a", "b"], assignment=bytes(5000))
+    member_id = rig.coordinator.get_group("g").leader_id
+    rig.limits.members.resize(1)
+    await rig.coordinator.leave("g", [LeavingMember("", "b", None)])
+
+    async def sync(size):
+        return await rig.coordinator.sync(
+            SyncRequest("g", joined.generation_id, member_id, None, None, None, {member_id: bytes(size)}, "a")
+        )
+
+    for metadata in (b"1", b"2"):
+        joined = await send_join(rig, metadata, member_id=member_id)
+        if is_interrupted:
+            joined = await send_join(rig, member_id=member_id)
+        with pytest.raises(CoordinatorError, match="share"):
+            await sync(5001)
+        assert (await sync(5000)).error is ErrorCode.NONE
