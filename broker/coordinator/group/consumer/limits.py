@@ -24,6 +24,12 @@ def admit_assignment(
     return True
 
 
+def reserve_assignment(group: ConsumerGroup, tenant: str) -> None:
+    """Reserve the target assignment before a member of `tenant` is removed, unless `admit_assignment` has done so."""
+    if not group.reserved_assignment_bytes:
+        group.reserved_assignment_bytes, group.assignment_tenant = target_bytes(group), tenant
+
+
 def target_bytes(group: ConsumerGroup) -> int:
     """Estimate the memory of a group's assignments once its members have reached their targets."""
     return sum(map(assignment_bytes, group.target_assignments.values()))

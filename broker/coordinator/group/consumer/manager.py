@@ -44,6 +44,7 @@ from odradek.broker.coordinator.group.classic.requests import (
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
     LEAVE_GROUP_STATIC_MEMBER_EPOCH,
@@ -441,6 +442,7 @@ class ConsumerMembershipHandler:
         if self._migrator.can_downgrade(group, members):
             records, on_written = self._migrator.downgrade(group, members)
             return CoordinatorResult(response, records, on_written, replay_records=False)
+        reserve_assignment(group, members[0].tenant)
         records = [record for member in members for record in member_tombstones(group_id, member.member_id)]
         remaining_regex_counts = group.regex_counts.copy()
         remaining_regex_counts.subtract(member.topic_regex for member in members if member.topic_regex)

@@ -17,6 +17,7 @@ from odradek.broker.coordinator.errors import (
 )
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
+from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
 from odradek.broker.coordinator.group.consumer.manager import SpawnTask
 from odradek.broker.coordinator.group.consumer.member import (
     ConsumerGroupMember,
@@ -230,6 +231,7 @@ class ShareGroupManager:
     def _fence_member(self, group: ShareGroup, member: ConsumerGroupMember, reason: str) -> list[CoordinatorRecord]:
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
         self._context.record_rebalance("share", group, reason, member)
+        reserve_assignment(group, member.tenant)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         return [

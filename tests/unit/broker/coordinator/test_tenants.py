@@ -261,3 +261,18 @@ async def test_classic_group_above_its_share_reassigns_the_partitions_of_a_membe
         with pytest.raises(CoordinatorError, match="share"):
             await sync(5001)
         assert (await sync(5000)).error is ErrorCode.NONE
+
+
+@pytest.mark.parametrize("kind", ["consumer", "share"])
+async def test_loaded_group_above_its_share_reassigns_the_partitions_of_a_member_that_left(kind):
+    rig = GroupRig()
+    topic_id = rig.add_topic("large", 100)
+    for tenant in "abab":
+        await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(tenant, "large"))
+        await rig.time.advance(2000)
+    rig = rig.restarted()
+    rig.limits.members.resize(1)
+    send = getattr(rig.coordinator, f"{kind}_group_heartbeat")
+    await send(ConsumerHeartbeatRequest("g", "b", -1, tenant="b"))
+    await send(heartbeat("a", "large"))
+    assert len(rig.coordinator.get_group("g").target_assignments["a"][topic_id]) == 100
