@@ -13,7 +13,7 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroup, Classic
 from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, Protocols, SyncRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, target_bytes
+from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, reserved_bytes, target_bytes
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES, topic_names_bytes
@@ -118,7 +118,7 @@ def measure_group(limits: ResourceLimits, group: AnyGroup) -> Iterator[Usage]:
         if group.members:
             yield limit, _stored_excess_bytes(group), group.assignment_tenant
     elif group.members:
-        yield limit, max(0, group.reserved_assignment_bytes - target_bytes(group)), group.assignment_tenant
+        yield limit, max(0, reserved_bytes(group) - target_bytes(group)), group.assignment_tenant
         regexes = dict(group.resolved_regexes)  # each is held by its first subscriber
         for member in list(group.members.values()):
             size = _stored_member_bytes(member) + assignment_bytes(member.pending_revocation) // 2

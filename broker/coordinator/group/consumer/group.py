@@ -104,9 +104,9 @@ class ConsumerGroup:
         ] = {}
         # Not persisted. Group epoch of the last topic metadata refresh, or None if a refresh is needed.
         self.metadata_refresh_epoch: int | None = None
-        # Not persisted. The memory of the latest target assignment stays reserved when a member leaves, so that the
-        # others can take over its partitions at the limit.
-        self.reserved_assignment_bytes = 0
+        # Not persisted. The partitions of the latest target assignment, by topic id. Their memory stays reserved when a
+        # member leaves, so that the others can take them over at the limit.
+        self.reserved_partition_counts: Mapping[bytes, int] = {}
         self.assignment_tenant = tenant
 
     def __repr__(self) -> str:
@@ -194,7 +194,7 @@ class ConsumerGroup:
         self._remove_owner_epochs(old)
         self._remove_instance_id(old)
         if not self.members:
-            self.reserved_assignment_bytes = 0
+            self.reserved_partition_counts = {}
 
     def _remove_instance_id(self, member: ConsumerGroupMember) -> None:
         if member.instance_id is not None and self.static_members.get(member.instance_id) == member.member_id:

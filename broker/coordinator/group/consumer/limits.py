@@ -13,21 +13,32 @@ PARTITION_BYTES = 2 * ENTRY_BYTES
 
 
 def admit_assignment(
-    limits: ResourceLimits, group: ConsumerGroup, partition_counts: Collection[int], tenant: str
+    limits: ResourceLimits, group: ConsumerGroup, partition_counts: Mapping[bytes, int], tenant: str
 ) -> bool:
     """Charge for the growth of a target assignment, and return whether the assignment may be computed."""
-    size = _partitions_bytes(partition_counts)
-    previous_size = max(group.reserved_assignment_bytes, target_bytes(group), MIN_METADATA_BYTES)
+    size = _partitions_bytes(partition_counts.values())
+    previous_size = max(reserved_bytes(group), target_bytes(group), MIN_METADATA_BYTES)
     if not limits.members.try_acquire(size - previous_size, tenant):
         return False
-    group.reserved_assignment_bytes, group.assignment_tenant = size, tenant
+    group.reserved_partition_counts, group.assignment_tenant = partition_counts, tenant
     return True
 
 
 def reserve_assignment(group: ConsumerGroup, tenant: str) -> None:
-    """Reserve the target assignment before a member of `tenant` is removed, unless `admit_assignment` has done so."""
-    if not group.reserved_assignment_bytes:
-        group.reserved_assignment_bytes, group.assignment_tenant = target_bytes(group), tenant
+    """Reserve the current target assignment for a tenant, unless `admit_assignment` has reserved it."""
+    if group.reserved_partition_counts:
+        return
+    partitions: dict[bytes, set[int]] = {}
+    for target in group.target_assignments.values():
+        for topic_id, indexes in target.items():
+            partitions.setdefault(topic_id, set()).update(indexes)
+    group.reserved_partition_counts = {topic_id: len(indexes) for topic_id, indexes in partitions.items()}
+    group.assignment_tenant = tenant
+
+
+def reserved_bytes(group: ConsumerGroup) -> int:
+    """Estimate the memory of a group's reserved partitions."""
+    return _partitions_bytes(group.reserved_partition_counts.values())
 
 
 def target_bytes(group: ConsumerGroup) -> int:

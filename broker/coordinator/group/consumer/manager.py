@@ -159,12 +159,13 @@ class MemberUpdate:
             group, self._context.get_group_config(group.group_id).assignment_interval_ms
         ):
             return group.assignment_epoch, group.target_assignment(self.new)
-        targets = self._assignment_manager.assign_or_offload(
+        result = self._assignment_manager.assign_or_offload(
             group, self._build_assignment_job(), self.records, self.new.tenant
         )
-        if targets is None:
+        if result is None:
             return group.assignment_epoch, group.target_assignment(self.new)
-        return self.group_epoch, targets[self.new.member_id]
+        epoch, targets = result
+        return epoch, targets[self.new.member_id]
 
     def _build_assignment_job(self) -> AssignmentJob:
         group, topics = self._group, self._context.image().topics_by_id

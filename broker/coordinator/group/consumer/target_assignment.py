@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from odradek.broker.coordinator.errors import CoordinatorNotAvailable
@@ -25,7 +25,7 @@ from odradek.broker.coordinator.group.consumer.assignors import (
 )
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.coordinator.group.consumer.limits import admit_assignment
+from odradek.broker.coordinator.group.consumer.limits import admit_assignment, reserve_assignment
 from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, MemberAssignment
 from odradek.broker.coordinator.group.consumer.records import assignment_epoch_record, target_assignment_record
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
@@ -63,6 +63,13 @@ class AssignmentJob:
     def cost(self) -> int:
         """Estimated computation cost, in the units of MAX_INLINE_COST."""
         return sum(self.partition_counts.values()) + TOPIC_COST * len(self.partition_counts) + len(self.members)
+
+    def restrict(self, max_counts: Mapping[bytes, int]) -> AssignmentJob:
+        """Return a job for the previous epoch that covers only the first `max_counts` partitions of each topic."""
+        counts = {key: min(count, max_counts[key]) for key, count in self.partition_counts.items() if key in max_counts}
+        topic_ids = {each: each.intersection(counts) for each in {member.topic_ids for member in self.members}}
+        members = [member._replace(topic_ids=topic_ids[member.topic_ids]) for member in self.members]
+        return replace(self, group_epoch=self.group_epoch - 1, members=members, partition_counts=counts)
 
     def assign(self) -> Mapping[str, MemberAssignment]:
         """Run the assignor."""
@@ -117,13 +124,20 @@ class TargetAssignmentManager:
 
     def assign_or_offload(
         self, group: ConsumerGroup, job: AssignmentJob, records: list[CoordinatorRecord], tenant: str
-    ) -> Mapping[str, MemberAssignment] | None:
-        """Compute the targets now and append their records, or start a large job in an executor and return None.
+    ) -> tuple[int, Mapping[str, MemberAssignment]] | None:
+        """Compute the targets now and append their records, or start a large job in an executor.
 
-        The result is also None if the assignment would exceed the share of `tenant`. A later heartbeat tries again.
+        If the assignment would exceed the share of `tenant`, only the reserved partitions are reassigned. That
+        assignment stays one epoch behind the group, so that a later heartbeat tries the whole job again.
+
+        Returns:
+            The assignment epoch and the targets, or None if they are unchanged for now.
         """
-        if not admit_assignment(self._context.limits, group, job.partition_counts.values(), tenant):
-            return None
+        if not admit_assignment(self._context.limits, group, job.partition_counts, tenant):
+            if job.group_epoch - 1 <= group.assignment_epoch:
+                return None
+            reserve_assignment(group, tenant)
+            job = job.restrict(group.reserved_partition_counts)
         if job.cost > MAX_INLINE_COST:
             self._computing_group_ids.add(job.group_id)
             self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, tenant))
@@ -131,7 +145,7 @@ class TargetAssignmentManager:
         result = job.compute()
         records.extend(result.records.values())
         records.append(self._log_and_build_epoch_record(job, len(result.records)))
-        return result.targets
+        return job.group_epoch, result.targets
 
     async def _compute_in_executor(self, job: AssignmentJob, tenant: str) -> None:
         try:

@@ -64,7 +64,9 @@ class _ShareAssignmentJob(AssignmentJob):
         return 3 * (super().cost + sum(len(member.topic_ids) for member in self.members))
 
     def assign(self) -> Mapping[str, MemberAssignment]:
-        return assign_simple(self.members, self.partitions)
+        counts = self.partition_counts  # `restrict` can lower them
+        partitions = {key: frozenset(sorted(self.partitions[key])[:count]) for key, count in counts.items()}
+        return assign_simple(self.members, partitions)
 
     def target_record(self, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
         return share_records.target_assignment_record(self.group_id, member_id, target)
@@ -180,11 +182,12 @@ class ShareGroupManager:
         config = self._get_config(group_id)
         target_epoch, target = group.assignment_epoch, group.target_assignment(new)
         if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms):
-            targets = self._assignments.assign_or_offload(
+            result = self._assignments.assign_or_offload(
                 group, self._build_job(group, group_epoch, new), records, new.tenant
             )
-            if targets is not None:
-                target_epoch, target = group_epoch, targets[member_id]
+            if result is not None:
+                target_epoch, targets = result
+                target = targets[member_id]
 
         if new.epoch != target_epoch or new.topic_names != old.topic_names:
             topic_ids = group.subscribed_topic_ids(new, image)

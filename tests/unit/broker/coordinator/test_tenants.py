@@ -276,3 +276,27 @@ async def test_loaded_group_above_its_share_reassigns_the_partitions_of_a_member
     await send(ConsumerHeartbeatRequest("g", "b", -1, tenant="b"))
     await send(heartbeat("a", "large"))
     assert len(rig.coordinator.get_group("g").target_assignments["a"][topic_id]) == 100
+
+
+@pytest.mark.parametrize("kind", ["consumer", "share"])
+@pytest.mark.parametrize("partition_count", [100, 5000], ids=["inline", "offloaded"])
+async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, partition_count):
+    rig = GroupRig()
+    old_id, new_id = rig.add_topic("old", partition_count), rig.add_topic("new", 100)
+    send = getattr(rig.coordinator, f"{kind}_group_heartbeat")
+
+    async def rebalance(tenants, *topics):
+        for tenant in tenants * 3:
+            await send(heartbeat(tenant, *topics))
+            await rig.time.advance(2000)
+        return {
+            topic_id: len(each) for topic_id, each in rig.coordinator.get_group("g").target_assignments["a"].items()
+        }
+
+    await rebalance("ab", "old")
+    rig.limits.members.resize(1)
+    assert await rebalance("ab", "old", "new") == {old_id: partition_count // 2}
+    await send(ConsumerHeartbeatRequest("g", "b", -1, tenant="b"))
+    assert await rebalance("a", "old", "new") == {old_id: partition_count}
+    rig.limits.members.resize(-1)
+    assert await rebalance("a", "old", "new") == {old_id: partition_count, new_id: 100}
