@@ -108,6 +108,8 @@ class ConsumerGroup:
         # member leaves, so that the others can take them over at the limit.
         self.reserved_partition_counts: Mapping[bytes, int] = {}
         self.assignment_tenant = tenant
+        # Not persisted. The tenant whose share last prevented an assignment, and when.
+        self.assignment_rejection = (UNKNOWN_TENANT, 0)
 
     def __repr__(self) -> str:
         return (

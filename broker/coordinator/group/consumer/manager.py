@@ -156,7 +156,7 @@ class MemberUpdate:
         """Return the assignment epoch and the member's target, recomputing the group's assignment if due."""
         group = self._group
         if group.assignment_epoch >= self.group_epoch or not self._assignment_manager.is_due(
-            group, self._context.get_group_config(group.group_id).assignment_interval_ms
+            group, self._context.get_group_config(group.group_id).assignment_interval_ms, self.new.tenant
         ):
             return group.assignment_epoch, group.target_assignment(self.new)
         result = self._assignment_manager.assign_or_offload(

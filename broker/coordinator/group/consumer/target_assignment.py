@@ -115,11 +115,15 @@ class TargetAssignmentManager:
         """Return whether the group's assignment is being computed in an executor."""
         return group_id in self._computing_group_ids
 
-    def is_due(self, group: ConsumerGroup, interval_ms: int) -> bool:
-        """Return whether the assignment interval has elapsed and no computation is in progress."""
-        last_ms = group.assignment_timestamp_ms
+    def is_due(self, group: ConsumerGroup, interval_ms: int, tenant: str) -> bool:
+        """Return whether the assignment interval has elapsed and no computation is in progress.
+
+        A rejected assignment also starts an interval for its tenant, because a large job takes long to prepare.
+        """
+        rejected_tenant, rejected_ms = group.assignment_rejection
+        starts_ms = (group.assignment_timestamp_ms, rejected_ms if tenant == rejected_tenant else 0)
         # A backward clock jump must not block assignments.
-        has_elapsed = not last_ms or not 0 <= self._context.now_ms() - last_ms < interval_ms
+        has_elapsed = not any(each and 0 <= self._context.now_ms() - each < interval_ms for each in starts_ms)
         return has_elapsed and not self.is_computing(group.group_id)
 
     def assign_or_offload(
@@ -134,6 +138,7 @@ class TargetAssignmentManager:
             The assignment epoch and the targets, or None if they are unchanged for now.
         """
         if not admit_assignment(self._context.limits, group, job.partition_counts, tenant):
+            group.assignment_rejection = tenant, self._context.now_ms()
             if job.group_epoch - 1 <= group.assignment_epoch:
                 return None
             reserve_assignment(group, tenant)

@@ -181,7 +181,7 @@ class ShareGroupManager:
 
         config = self._get_config(group_id)
         target_epoch, target = group.assignment_epoch, group.target_assignment(new)
-        if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms):
+        if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms, new.tenant):
             result = self._assignments.assign_or_offload(
                 group, self._build_job(group, group_epoch, new), records, new.tenant
             )

@@ -300,3 +300,16 @@ async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, part
     assert await rebalance("a", "old", "new") == {old_id: partition_count}
     rig.limits.members.resize(-1)
     assert await rebalance("a", "old", "new") == {old_id: partition_count, new_id: 100}
+
+
+@pytest.mark.parametrize("kind", ["consumer", "share"])
+async def test_rejected_assignment_is_retried_once_per_assignment_interval(kind):
+    rig = GroupRig()
+    rig.add_topic("large", 500)
+    rig.limits.members.resize(30_000)
+    for _ in range(3):
+        await rig.time.advance(2000)
+        before = rig.limits.members.hit_count
+        for _ in range(5):
+            await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat("a", "large"))
+    assert rig.limits.members.hit_count == before + 1

@@ -38,7 +38,13 @@ def get_group(rig: GroupRig, group_id: str = "g") -> ConsumerGroup:
 def stored_state(rig: GroupRig) -> dict[str, Any]:
     """Return the group state that must survive a restart."""
     group = get_group(rig)
-    transient = ("metadata_refresh_epoch", "_topic_id_cache", "reserved_partition_counts", "assignment_tenant")
+    transient = (
+        "metadata_refresh_epoch",
+        "_topic_id_cache",
+        "reserved_partition_counts",
+        "assignment_tenant",
+        "assignment_rejection",
+    )
     state = {k: v for k, v in vars(group).items() if k not in transient}
     return {k: dict(v) if isinstance(v, dict) else v for k, v in state.items()}
 
