@@ -67,7 +67,8 @@ class AssignmentJob:
     def restrict(self, max_counts: Mapping[bytes, int]) -> AssignmentJob:
         """Return a job for the previous epoch that covers only the first `max_counts` partitions of each topic."""
         counts = {key: min(count, max_counts[key]) for key, count in self.partition_counts.items() if key in max_counts}
-        topic_ids = {each: each.intersection(counts) for each in {member.topic_ids for member in self.members}}
+        kept_ids = frozenset(counts)  # intersecting with a dict would scan all of it for each subscription
+        topic_ids = {each: each & kept_ids for each in {member.topic_ids for member in self.members}}
         members = [member._replace(topic_ids=topic_ids[member.topic_ids]) for member in self.members]
         return replace(self, group_epoch=self.group_epoch - 1, members=members, partition_counts=counts)
 
@@ -139,7 +140,8 @@ class TargetAssignmentManager:
         """
         if not admit_assignment(self._context.limits, group, job.partition_counts, tenant):
             group.assignment_rejection = tenant, self._context.now_ms()
-            if job.group_epoch - 1 <= group.assignment_epoch:
+            # A bumped epoch must be written first. If that write failed, the restricted job would count as current.
+            if job.group_epoch > group.epoch or job.group_epoch - 1 <= group.assignment_epoch:
                 return None
             reserve_assignment(group, tenant)
             job = job.restrict(group.reserved_partition_counts)
