@@ -228,7 +228,8 @@ class ShareGroupManager:
             for member_id, member in {**group.members, updated.member_id: updated}.items()
         ]
         partitions = group.state_partitions.initialized
-        counts = {topic_id: len(indexes) for topic_id, indexes in partitions.items()}
+        topic_ids = frozenset().union(*{spec.topic_ids for spec in specs})
+        counts = {topic_id: len(indexes) for topic_id, indexes in partitions.items() if topic_id in topic_ids}
         return _ShareAssignmentJob(group.group_id, group_epoch, ASSIGNOR_NAME, specs, counts, partitions)
 
     def _fence_member(self, group: ShareGroup, member: ConsumerGroupMember, reason: str) -> list[CoordinatorRecord]:

@@ -18,7 +18,7 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolSubscription
 from odradek.protocol.stored.framing import encode_versioned
-from tests.support.sim.groups import GroupRig
+from tests.support.sim.groups import BatchTooLarge, GroupRig
 
 
 async def commit(rig, tenant, *, group="g", partition=0, metadata="", retention_ms=-1):
@@ -267,8 +267,8 @@ async def test_classic_group_above_its_share_reassigns_the_partitions_of_a_membe
 async def test_loaded_group_above_its_share_reassigns_the_partitions_of_a_member_that_left(kind):
     rig = GroupRig()
     topic_id = rig.add_topic("large", 100)
-    for tenant in "abab":
-        await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(tenant, "large"))
+    for tenant, topic in [("a", "t")] + [("a", "large"), ("b", "large")] * 2:  # a share group keeps its state for "t"
+        await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(tenant, topic))
         await rig.time.advance(2000)
     rig = rig.restarted()
     rig.limits.members.resize(1)
@@ -313,3 +313,26 @@ async def test_rejected_assignment_is_retried_once_per_assignment_interval(kind)
         for _ in range(5):
             await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat("a", "large"))
     assert rig.limits.members.hit_count == before + 1
+
+
+async def test_failed_join_of_a_group_that_may_not_grow_leaves_no_partition_unassigned():
+    rig = GroupRig()
+    old_id, new_id = rig.add_topic("old", 5000), rig.add_topic("new", 1000)
+    send = rig.coordinator.consumer_group_heartbeat
+
+    async def rebalance(*topics):
+        for _ in range(3):
+            await send(heartbeat("a", *topics))
+            await rig.time.advance(2000)
+        return {key: len(each) for key, each in rig.coordinator.get_group("g").target_assignments["a"].items()}
+
+    await rebalance("old")
+    rig.limits.members.resize(rig.limits.members.used + 150_000)
+    assert await rebalance("old", "new") == {old_id: 5000}
+    rig.log.failure = BatchTooLarge()
+    with pytest.raises(CoordinatorError):
+        await send(heartbeat("b", "old", "new"))
+    rig.log.failure = None
+    await rig.time.advance(2000)
+    rig.limits.members.resize(-1)
+    assert await rebalance("old", "new") == {old_id: 5000, new_id: 1000}
