@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterable, Iterator
 from functools import cache
-from itertools import chain
+from itertools import chain, groupby
 from typing import Any
 
 from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource, MetricType, Rows, Summary
@@ -23,6 +23,16 @@ MIN_SIZE_LIMIT = 32 * 1024 * 1024
 """A low limit on Kafka responses must not cost an ordinary broker its metrics."""
 LINES_PER_CHUNK = 64
 """Rendering this many lines takes about 0.1 ms."""
+ALERTED_TOPIC_METRICS = frozenset(
+    (
+        "kafka_topic_partition_oldest_offset",
+        "odradek_cluster_peer_log_start_offset",
+        "odradek_delivery_next_timestamp_seconds",
+        "odradek_delivery_pending_records",
+        "odradek_log_damaged",
+    )
+)
+"""The metrics of topics and partitions that docker/prometheus/alerts.yml queries."""
 _DISTRIBUTIONS = (MetricType.HISTOGRAM, MetricType.SUMMARY)
 
 
@@ -36,23 +46,28 @@ def render_exposition(
     """Yield the enabled metrics as text chunks, some of them empty. Omits the OpenMetrics EOF marker.
 
     A table ends early once it has used 90 % of what the previous ones have left of `size_limit`, so that the
-    following tables are still exported. The tables of topics and partitions come last, because only their size is
-    unbounded. They cannot displace the metrics of the broker or of consumer groups.
+    following tables are still exported. The metrics of topics and partitions come last, because only their size is
+    unbounded. They cannot displace the metrics of the broker or of consumer groups, or those that alerts depend on.
     """
     size_limit = size_limit or ResourceLimit()
     remaining = max(size_limit.maximum, MIN_SIZE_LIMIT)
-    for source in sorted(sources, key=_rank_by_size):
-        if metrics := [metric for metric in source.metrics if metric.is_enabled(config)]:
-            max_length = max(remaining, 0) * 9 // 10
-            length = yield from _render_table(metrics, source.rows(), is_openmetrics, max_length)
-            remaining -= length
-            if length > max_length:
-                size_limit.record_hit(UNKNOWN_TENANT)
+    tables: list[MetricSource] = []
+    for source in sources:  # a table whose metrics have different ranks is split, and its rows are listed twice
+        enabled = sorted((metric for metric in source.metrics if metric.is_enabled(config)), key=_rank)
+        tables += (MetricSource(tuple(metrics), source.rows) for _, metrics in groupby(enabled, _rank))
+    for table in sorted(tables, key=lambda table: _rank(table.metrics[0])):
+        max_length = max(remaining, 0) * 9 // 10
+        length = yield from _render_table(table.metrics, table.rows(), is_openmetrics, max_length)
+        remaining -= length
+        if length > max_length:
+            size_limit.record_hit(UNKNOWN_TENANT)
 
 
-def _rank_by_size(source: MetricSource) -> int:
-    """Return 2 for a table of partitions, 1 for a table of topics, and 0 for any other."""
-    return max((1 + metric.is_per_partition for metric in source.metrics if metric.labels[:1] == ("topic",)), default=0)
+def _rank(metric: Metric) -> int:
+    """Return 0 for a metric of bounded size, 1 for one that alerts need, 2 for topics and 3 for partitions."""
+    if metric.labels[:1] != ("topic",):
+        return 0
+    return 1 if metric.name in ALERTED_TOPIC_METRICS else 2 + metric.is_per_partition
 
 
 def format_value(value: float) -> str:
@@ -92,7 +107,7 @@ class _EscapeCache(dict[str, str]):
 
 
 def _render_table(
-    metrics: list[Metric], rows: Rows[Any], is_openmetrics: bool, max_length: int
+    metrics: tuple[Metric, ...], rows: Rows[Any], is_openmetrics: bool, max_length: int
 ) -> Generator[str, None, int]:
     """Read the rows once, render each metric as one contiguous block as the formats require, and return the length."""
     template, escape_cache = _label_template(metrics[0].labels), _EscapeCache()

@@ -7,7 +7,7 @@ Metrics with the same labels form a table, which has one column per metric and o
     dirs = METRICS.table(("dir",), lambda broker: [((log_dir.path,), log_dir) for log_dir in broker.log_manager.dirs])
     dirs.gauge("odradek_log_dir_full", "1 if the disk is full", lambda log_dir: int(log_dir.disk.is_full))
 
-A scrape lists the rows once, on the event loop thread, and passes each row's item to the reader of every enabled
+A scrape lists the rows on the event loop thread, and passes each row's item to the reader of every enabled
 metric. It may let other tasks run between any two rows, so rows must come from a copy of any mutable collection. A long
 scan should regularly yield None in place of a row, which also lets the scrape pause.
 """

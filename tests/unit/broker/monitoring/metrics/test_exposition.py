@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
+from collections import Counter
 from collections.abc import Callable, Iterator
-from operator import itemgetter
+from itertools import groupby
+from operator import attrgetter, itemgetter
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +19,7 @@ from prometheus_client.openmetrics.exposition import generate_latest as openmetr
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
+from odradek.broker.monitoring.collectors.registry import list_metrics
 from odradek.broker.monitoring.metrics import exposition
 from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
 from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType
@@ -167,3 +172,22 @@ def test_partitions_do_not_displace_topics_or_groups(monkeypatch: pytest.MonkeyP
     limit = ResourceLimit(maximum=50_000)
     text = "".join(render_exposition(tables, MetricsConfig(), is_openmetrics=False, size_limit=limit))
     assert (text.count("traffic{"), text.count("lag{")) == (200, 200)
+
+
+def test_partitions_do_not_displace_any_series_that_alerts_query(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exposition, "MIN_SIZE_LIMIT", 0)
+    rules = (Path(__file__).parents[5] / "docker/prometheus/alerts.yml").read_text(encoding="utf-8")
+    queried = {
+        each for name in re.findall(r"\w+(?=\{)", rules) for each in (name, re.sub("_(total|bucket)$", "", name))
+    }
+    tables, expected = [], {}
+    for labels, metrics in groupby(list_metrics(), attrgetter("labels")):
+        rows = [((str(index),) * len(labels), 1) for index in range(500 if "topic" in labels else 1)]
+        gauges = tuple(metric._replace(kind=MetricType.GAUGE, help="", read=int) for metric in metrics)
+        tables.append(MetricSource(gauges, rows.copy))
+        expected |= {metric.name: len(rows) for metric in gauges if metric.name in queried}
+    limit = ResourceLimit(maximum=700_000)
+    text = "".join(render_exposition(tables, CONFIG, is_openmetrics=False, size_limit=limit))
+    counts = Counter(re.findall(r"^\w+", text, re.MULTILINE))
+    assert limit.hit_count and expected.keys() >= exposition.ALERTED_TOPIC_METRICS
+    assert {name: counts[name] for name in expected} == expected
