@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import zlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
@@ -25,6 +25,7 @@ from odradek.broker.runtime.names import FinalName, is_long_name, looks_shortene
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
+from odradek.broker.web.console.model import TopicRow
 from odradek.broker.web.console.readers.diagnosis import read_issues
 from odradek.broker.web.console.readers.groups import (
     find_long_group_id,
@@ -33,7 +34,12 @@ from odradek.broker.web.console.readers.groups import (
     read_record_timestamps,
 )
 from odradek.broker.web.console.readers.request_errors import read_request_errors
-from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
+from odradek.broker.web.console.readers.resources import (
+    read_hosted_topics,
+    read_inventory,
+    read_topic,
+    read_topic_range,
+)
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpUser
@@ -49,12 +55,13 @@ READERS: dict[str, Reader[Any]] = {
         read_group,
         read_groups,
         read_hosted_topics,
-        read_inventory,
+        read_inventory,  # only earlier releases call it
         read_issues,
         read_record_timestamps,
         read_request_errors,
         read_retention,
         read_topic,
+        read_topic_range,
     )
 }
 MAX_CALL_BYTES = 200_000
@@ -63,7 +70,7 @@ ROWS_PER_CHUNK = 200
 _TRUNCATED_MARK = b"\n"
 """Ends a reply whose names are shortened. Earlier releases send them in full."""
 TIMEOUT_S = 3.0
-"""A page that asks all brokers is shown without those that take longer."""
+"""A page that asks all brokers is shown without those that take longer for a reply."""
 _FIRST_VERSION = "0.1.0"
 _FIRST_FINGERPRINTS = frozenset(
     ("4d68d281", "7ab72ba7", "93c170cc", "cb93198d", "5eb9424f", "901215bb", "4ae06996", "19d5f085", "6a59e35c")
@@ -108,12 +115,17 @@ async def read_from_all(page: PageContext, reader: Reader[T], *args: object) -> 
     return {page.components.config.node_id: own_result, **results}, silent_ids
 
 
-async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -> tuple[dict[int, T], list[int]]:
-    """Like `read_from_all`, without this broker. A single node has no peers, because it fences all other brokers."""
+def list_peers(page: PageContext) -> list[int]:
+    """Return the ids of the other live brokers. A single node has no peers, because it fences all other brokers."""
     components = page.components
     if components.lifecycle.current_phase != "running":
-        return {}, []
-    peer_ids = sorted({each.broker_id for each in page.client.image.unfenced_brokers()} - {components.config.node_id})
+        return []
+    return sorted({each.broker_id for each in page.client.image.unfenced_brokers()} - {components.config.node_id})
+
+
+async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -> tuple[dict[int, T], list[int]]:
+    """Like `read_from_all`, without this broker."""
+    peer_ids = list_peers(page)
     results: dict[int, T] = {}
 
     async def read_peer(node_id: int) -> None:
@@ -125,6 +137,38 @@ async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -
     for result in results.values():
         page.reserve_memory(result)
     return results, [node_id for node_id in peer_ids if node_id not in results]
+
+
+async def read_peer_topics(page: PageContext, peer_ids: Iterable[int]) -> dict[int, list[TopicRow]]:
+    """Fetch the topics of other brokers, in replies of bounded size.
+
+    Returns:
+        The rows by node id, without the brokers that did not send all of them or whose rows exceed the response memory.
+    """
+    results: dict[int, list[TopicRow]] = {}
+
+    async def read_range(node_id: int, after: str) -> tuple[list[TopicRow], str]:
+        try:
+            return await _call(page, node_id, read_topic_range, after)
+        except HttpError:
+            if after:
+                raise
+            return await _call(page, node_id, read_hosted_topics), ""  # earlier releases have only this reader
+
+    async def read_peer(node_id: int) -> None:
+        rows: list[TopicRow] = []
+        after = ""
+        with suppress(HttpError, TimeoutError):
+            while node_id not in results:
+                async with timeout(TIMEOUT_S):
+                    received, after = await read_range(node_id, after)
+                page.reserve_memory(received)
+                rows += received
+                if not after:
+                    results[node_id] = rows
+
+    await asyncio.gather(*map(read_peer, peer_ids))
+    return results
 
 
 async def resolve_group(page: PageContext) -> PageContext:

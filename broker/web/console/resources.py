@@ -34,7 +34,7 @@ from odradek.broker.web.console.pagination import (
     sorted_range,
     top_groups,
 )
-from odradek.broker.web.console.peers import read_from, read_from_all
+from odradek.broker.web.console.peers import list_peers, read_from, read_from_all, read_from_peers, read_peer_topics
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
@@ -66,27 +66,33 @@ _SUMMED_FIELDS = [
 
 async def gather_inventory(page: PageContext) -> Inventory:
     """Return the inventory of this broker, with the topic totals and the groups of all brokers that respond."""
-    results, _ = await read_from_all(page, read_inventory)
-    own, *peers = parts = list(results.values())
+    own = await read_from(page, page.components.config.node_id, read_inventory)
+    groups, silent_ids = await read_from_peers(page, read_groups, None)
+    topics = await read_peer_topics(page, groups.keys())  # a silent broker delays the page only once
+    errors = [own.groups_error, *(error for _, error in groups.values())]
+    errors += (f"no report from broker {node_id}" for node_id in silent_ids)
 
     def merge() -> Inventory:
         return own._replace(
-            topics=tuple(merge_topics(*(part.topics for part in parts))),
-            groups=_merge_groups(part.groups for part in parts),
-            groups_error=next((part.groups_error for part in parts if part.groups_error), ""),
+            topics=tuple(merge_topics(own.topics, *topics.values())),
+            groups=_merge_groups((own.groups, *(rows for rows, _ in groups.values()))),
+            groups_error=next(filter(None, errors), ""),
         )
 
-    return await page.run_in_executor(merge) if peers else own
+    return await page.run_in_executor(merge) if groups or silent_ids else own
 
 
 async def show_topics(page: PageContext) -> PageRenderers:
     """List the topics."""
     query = parse_list_query(page.request.query, TOPIC_SORT_KEYS)
-    results, missing_brokers = await read_from_all(page, read_hosted_topics)
+    own_rows = await read_from(page, page.components.config.node_id, read_hosted_topics)
+    peer_ids = list_peers(page)
+    results = await read_peer_topics(page, peer_ids)
+    missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
     broker = read_broker_summary(page.components, page.user)
 
     def result_page() -> ResultPage[TopicRow]:
-        return paginate(merge_topics(*results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
+        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
 
     return PageRenderers(
         lambda: render(

@@ -10,12 +10,13 @@ from __future__ import annotations
 import os.path
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 
 from odradek.broker.metadata.image import NO_LEADER, PartitionImage, TopicImage
-from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import DeliveryStats
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.console.model import (
     DeliverySummary,
@@ -26,8 +27,12 @@ from odradek.broker.web.console.model import (
     PartitionRow,
     TopicRow,
 )
+from odradek.broker.web.console.pagination import sorted_range
 from odradek.broker.web.console.readers.groups import read_groups
 from odradek.broker.web.server import HttpUser
+
+TOPICS_PER_REPLY = 10_000
+"""About 5 MiB of JSON at most."""
 
 
 class DeliverySummaryBuilder:
@@ -110,6 +115,31 @@ async def read_hosted_topics(components: MonitoredComponents, user: HttpUser) ->
     coordinators = components.get_coordinators()
     topics = () if coordinators is None else coordinators.image.topics_by_name.values()
     return await _read_topics(components, user, topics, Counter(), Counter(), DeliverySummaryBuilder())
+
+
+async def read_topic_range(components: MonitoredComponents, user: HttpUser, after: str) -> tuple[list[TopicRow], str]:
+    """List up to TOPICS_PER_REPLY topics that have a partition on this broker, in the order of their names.
+
+    Args:
+        components: The broker components to read.
+        user: Needs DESCRIBE on the topics.
+        after: The list begins after this name. An empty string selects the first topics.
+
+    Returns:
+        The rows, and `after` for the next call, or an empty string if no topics remain.
+    """
+    coordinators = components.get_coordinators()
+    topics = {} if coordinators is None else coordinators.image.topics_by_name
+    hosted = {partition.tp.topic async for partition in sliced(tuple(components.partitions))}
+    names = [
+        name
+        async for name in sliced(hosted)
+        if name > after and name in topics and user.is_authorized(TOPIC_DESCRIBE, name)
+    ]
+    first = await components.executors.run_io(HTTP_EXECUTOR, partial(sorted_range, names, str, 0, TOPICS_PER_REPLY))
+    selected = (topics[name] for name in first)
+    rows = await _read_topics(components, user, selected, Counter(), Counter(), DeliverySummaryBuilder())
+    return rows, first[-1] if len(first) < len(names) else ""
 
 
 async def _read_topics(

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from odradek.broker.api.forwarding import ForwardingError, RequestForwarder
+from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.runtime.names import shorten_name
@@ -19,7 +19,7 @@ from odradek.broker.web.console import pages, peers
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.model import TopicRow
 from odradek.broker.web.console.peers import READERS, compute_version, decode_reply, serve_read
-from odradek.broker.web.console.readers import groups
+from odradek.broker.web.console.readers import groups, resources
 from odradek.broker.web.console.resources import merge_topics
 from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
@@ -55,6 +55,7 @@ async def call(harness: StatusHarness, name: str, *args: Any, version: str = "")
         ("read_record_timestamps", [["t", "t"], [0, 1], [4, 0]]),
         ("read_retention", ["t", 0, 3, 1]),
         ("read_topic", ["t"]),
+        ("read_topic_range", [""]),
     ],
 )
 async def test_result_equals_that_of_a_local_call(harness: StatusHarness, name: str, args: list[Any]) -> None:
@@ -118,6 +119,35 @@ async def test_page_names_an_unreachable_broker(
     image = SimpleNamespace(unfenced_brokers=lambda: [SimpleNamespace(broker_id=node_id) for node_id in (1, 7)])
     monkeypatch.setattr(ConsoleClient, "image", image)
     assert b"No report from broker 7" in (await harness.pages.handle(HttpRequest(path, "", ""))).body
+
+
+@pytest.mark.parametrize("path", ["/topics", "/status.json"])
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
+    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, is_earlier_release: bool
+) -> None:
+    peer = StatusHarness(tmp_path / "peer")
+    peer.groups.add(ConsumerGroup("on the peer"))
+    for name in [letter * 200 for letter in "ebdac"]:
+        harness.host.create(name)
+        peer.host.create(name).append(build_batch([(None, b"x")] * 10, timestamp=NOW_MS))
+
+    async def send(frame: bytes, *, principal: str, host: str, node_id: int) -> bytes:
+        if is_earlier_release and b"read_topic_range" in frame:
+            return json.dumps(["503 Service Unavailable", "the brokers run different versions of Odradek"]).encode()
+        return await serve_read(peer.context, frame.removeprefix(CONSOLE_READ_PREFIX), principal, "127.0.0.1")
+
+    monkeypatch.setattr(resources, "TOPICS_PER_REPLY", 2)
+    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 10_000 if is_earlier_release else 1_000)
+    monkeypatch.setattr(peers, "TIMEOUT_S", 60)
+    monkeypatch.setattr(pages, "gather_issues", AsyncMock())
+    harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
+    image = SimpleNamespace(unfenced_brokers=lambda: [SimpleNamespace(broker_id=node_id) for node_id in (1, 7)])
+    monkeypatch.setattr(ConsoleClient, "image", image)
+    view = json.loads((await harness.pages.handle(HttpRequest(path, "", "application/json"))).body)
+    rows = view["rows"] if path == "/topics" else view["inventory"]["topics"]
+    assert [row["record_count"] for row in rows] == [10] * 6
+    assert path == "/topics" or {row["group_id"] for row in view["inventory"]["groups"]} == {"g", "on the peer"}
 
 
 async def test_list_of_groups_is_bounded_and_divided_among_tenants(
