@@ -57,7 +57,13 @@ class Plugin:
 
 
 class Workload(Plugin):
-    """Clients, and the check of what they have observed. Any method raises Violation to fail the simulation."""
+    """Clients, and the check of what they have observed. Any method raises Violation to fail the simulation.
+
+    Attributes:
+        kept_constants: The entries of `settings.CONSTANTS` that must keep their real values.
+    """
+
+    kept_constants: Collection[str] = ()
 
     async def set_up(self) -> None:
         """Create topics. There are no faults yet."""

@@ -133,7 +133,8 @@ class Scenario:
         simulation, rng, (size, dir_count, database_host_count) = self.simulation, self._rng, self.topology
         simulation.network.latency_s = rng.choice((0.00005, 0.0003, 0.002))
         simulation.network.window_bytes = rng.choice((4 << 10, 64 << 10, 4 << 20, 4 << 20))
-        constants = shrink_constants(simulation.create_rng("constants"))
+        kept = [path for workload in self.workloads for path in workload.kept_constants]
+        constants = shrink_constants(simulation.create_rng("constants"), kept)
         # Each chunk takes one request, so tiny chunks and a slow store would limit downloads to 2 KB/s.
         max_store_latency_s = 0.02 if read_index.CHUNK_BYTES < 1024 else 0.1
         simulation.store.latency_s = min(rng.choice((0.002, 0.02, 0.1)), max_store_latency_s)

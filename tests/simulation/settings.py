@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import random
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
 from odradek.broker.metadata import loader
@@ -106,11 +106,11 @@ def draw_settings(rng: random.Random, time_scale: float) -> dict[str, object]:
     return {key: rng.choice(choices) for key, choices in ALWAYS_SET.items()} | _draw(rng, intervals | SETTINGS)
 
 
-def shrink_constants(rng: random.Random) -> dict[str, object]:
-    """Change some of CONSTANTS for the rest of this process, and return their values."""
+def shrink_constants(rng: random.Random, kept: Collection[str] = ()) -> dict[str, object]:
+    """Change some of CONSTANTS, except those in `kept`, for the rest of this process, and return their values."""
     # A power failure copies each file, and the metadata log's preallocated indexes would have 10 MiB each.
     loader.LogConfig = partial(LogConfig, segment_index_bytes=64 * KIB)
-    values = _draw(rng, CONSTANTS)
+    values = {path: value for path, value in _draw(rng, CONSTANTS).items() if path not in kept}
     for path, value in values.items():
         module_name, _, name = f"odradek.{path}".rpartition(".")
         original = getattr(importlib.import_module(module_name), name)

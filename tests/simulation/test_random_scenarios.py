@@ -32,6 +32,15 @@ def test_fixed_seed(seed: int) -> None:
 
 
 @pytest.mark.external
+def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
+    """Seed 2 selects a cluster, and seed 6 a single node."""
+    find_program("initdb")
+    workloads = (f"--workload={name}" for name in ("greedy-tenant", "classic-group", "consumer-group", "transactions"))
+    faults = (f"--fault={name}" for name in ("kill", "restart", "failover"))
+    run_simulator("--seed", 2, 6, "--duration=30", *workloads, *faults)
+
+
+@pytest.mark.external
 @pytest.mark.parametrize("cluster_size", [0, 3])
 def test_a_seed_has_the_same_trace_in_another_process(cluster_size: int) -> None:
     find_program("initdb")
