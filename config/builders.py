@@ -326,6 +326,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.transactional.ids.max.bytes",
         "odradek.open.transactions.max.bytes",
         "odradek.max.producer.ids",
+        "odradek.metadata.max.bytes",
         "odradek.coordinator.queued.max.bytes",
     )
     limits = {key: resolver.get(key) for key in keys}

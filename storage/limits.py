@@ -51,7 +51,7 @@ class ResourceLimit:
 
     Attributes:
         used: Total usage. It can exceed `maximum`, for example if existing state was loaded under a lower limit.
-        used_by_tenant: The usage of each tenant that holds something. Change it only with `add`.
+        used_by_tenant: The usage of each tenant that holds something. Change it only with `add` or `set_usage`.
         hit_count: The number of operations that were rejected or delayed.
         last_hit_tenant: The tenant of the latest such operation.
     """
@@ -120,6 +120,12 @@ class ResourceLimit:
         self.used += amount
         guaranteed = self._guaranteed
         self._light_used += (after if after <= guaranteed else 0) - (before if before <= guaranteed else 0)
+
+    def set_usage(self, used_by_tenant: Mapping[str, int]) -> None:
+        """Replace the usage of all tenants."""
+        self.used_by_tenant = dict(used_by_tenant)
+        self.used = sum(used_by_tenant.values())
+        self.resize(self.maximum)
 
     def record_hit(self, tenant: str) -> None:
         """Count an operation of a tenant that was rejected, delayed or evicted."""

@@ -124,6 +124,10 @@ class PolicyViolation(MetadataError, code=ErrorCode.POLICY_VIOLATION):
     """The request exceeds a per-request limit."""
 
 
+class MetadataLimitReached(PolicyViolation):
+    """The tenant has used its share of `odradek.metadata.max.bytes`."""
+
+
 class ThrottlingQuotaExceeded(MetadataError, code=ErrorCode.THROTTLING_QUOTA_EXCEEDED):
     """The controller mutation quota is exceeded. Has no message."""
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.access import AccessImage
 from odradek.protocol.uuids import RESERVED_UUID_COUNT
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 NO_LEADER = -1
@@ -51,6 +52,8 @@ class TopicImage(NamedTuple):
     name: str
     topic_id: bytes
     partitions: tuple[PartitionImage, ...]
+    tenant: str = UNKNOWN_TENANT
+    """The tenant that created the topic or last added partitions."""
 
 
 class EndpointImage(NamedTuple):
@@ -133,6 +136,10 @@ class MetadataImage:
     last_timestamp_ms: int = -1
     features_epoch: int = 0
     """Offset of the last change of a feature level, or the last offset of the snapshot that contains that change."""
+    config_tenants: Mapping[ConfigResource, str] = field(default_factory=dict)
+    """The tenant that last enlarged a resource's configs, if it is known."""
+    bytes_by_tenant: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """The estimated memory of each tenant's topics and configs, which MetadataImageBuilder derives."""
 
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.

@@ -10,7 +10,7 @@ Source: RecordsSnapshotWriter, FileRawSnapshotWriter, Snapshots (names); image/*
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from odradek.broker.metadata.access import access_records
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import METADATA_VERSION
-from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
+from odradek.broker.metadata.image import BrokerImage, ConfigResource, MetadataImage, PartitionImage
 from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
 from odradek.protocol.stored.cluster import (
     BrokerEndpoint,
@@ -33,6 +33,7 @@ from odradek.protocol.stored.cluster import (
 from odradek.protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import DiskFull
+from odradek.storage.limits import UNKNOWN_TENANT
 
 SNAPSHOT_SUFFIX = ".checkpoint"
 PART_SUFFIX = ".part"
@@ -79,12 +80,12 @@ def image_records(image: MetadataImage) -> Iterator[object]:
     for broker in image.brokers.values():
         yield broker_record(broker)
     for topic in image.topics_by_id.values():
-        yield TopicRecord(name=topic.name, topic_id=topic.topic_id)
+        yield TopicRecord(name=topic.name, topic_id=topic.topic_id, tenant=topic.tenant)
         for partition_id, partition in enumerate(topic.partitions):
             yield partition_record(topic.topic_id, partition_id, partition)
-    for (resource_type, resource_name), values in image.configs.items():
-        for key, value in sorted(values.items()):
-            yield ConfigRecord(resource_type=resource_type, resource_name=resource_name, name=key, value=value)
+    for resource, values in image.configs.items():
+        tenant = image.config_tenants.get(resource, UNKNOWN_TENANT)
+        yield from config_records(resource, sorted(values.items()), tenant)
     if image.next_producer_id >= 0:
         yield ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=image.next_producer_id)
     yield from access_records(image.access)
@@ -270,6 +271,15 @@ def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
         log_dirs=list(broker.log_dirs),
         cordoned_log_dirs=None if broker.cordoned_log_dirs is None else list(broker.cordoned_log_dirs),
     )
+
+
+def config_records(
+    resource: ConfigResource, values: Iterable[tuple[str, str | None]], tenant: str
+) -> Iterator[ConfigRecord]:
+    """Yield one record per pair of key and value. A value of None deletes its key."""
+    resource_type, name = resource
+    for key, value in values:
+        yield ConfigRecord(resource_type=resource_type, resource_name=name, name=key, value=value, tenant=tenant)
 
 
 def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:

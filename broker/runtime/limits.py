@@ -84,6 +84,7 @@ class ResourceLimits:
         self.producer_ids = configured("odradek.max.producer.ids")
         self.rejected_producers = fixed("rejected.producers", 10_000)
         self.quota_sensors = fixed("quota.sensors", 40_000)
+        self.metadata = configured("odradek.metadata.max.bytes")
         self.metadata_changes = fixed("metadata.changes", 16)
         self.large_metadata_changes = fixed("large.metadata.changes", 2)
         self.forwarded_requests = fixed("forwarded.requests", 16)

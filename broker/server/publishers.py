@@ -133,7 +133,7 @@ class DynamicConfigPublisher:
         self._socket_server.update_limits(build_connection_limits(resolver))
         shares, maximums = self._limits.shares, build_resource_limits(resolver)
         shares.default_percent, shares.overrides = build_tenant_shares(resolver)
-        for limit in self._limits.measured:
+        for limit in (*self._limits.measured, self._limits.metadata):
             limit.resize(maximums[limit.name])
         self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
         self.metrics_config = build_metrics_config(resolver)

@@ -306,6 +306,16 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
+        "odradek.metadata.max.bytes",
+        LONG,
+        805_306_368,
+        Range(-1),
+        MEDIUM,
+        "Maximum estimated memory for topics, partitions and the configs of topics, groups and client metrics. At the "
+        "limit, new topics, new partitions and larger configs are rejected. -1 means no limit.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "odradek.coordinator.queued.max.bytes",
         LONG,
         67_108_864,

@@ -15,6 +15,8 @@ BrokerRegistrationChangeRecord:
 - v1: adds in_controlled_shutdown.
 - v2: adds log_dirs.
 - v3: adds cordoned_log_dirs.
+
+The `tenant` fields are an extension of Odradek. Kafka and earlier releases skip them as unknown tagged fields.
 """
 
 from typing import ClassVar
@@ -100,6 +102,7 @@ class TopicRecord:
 
     name: str = field(STRING)
     topic_id: bytes = field(UUID)
+    tenant: str = field(STRING, tag=10_000)
 
 
 @message
@@ -124,6 +127,7 @@ class PartitionRecord:
     directories: list[bytes] = field(array(UUID), since=1)
     eligible_leader_replicas: list[int] | None = field(array(INT32), since=2, nullable=True, tag=1, default=None)
     last_known_elr: list[int] | None = field(array(INT32), since=2, nullable=True, tag=2, default=None)
+    tenant: str = field(STRING, tag=10_000)
 
 
 @message
@@ -139,6 +143,7 @@ class ConfigRecord:
     resource_name: str = field(STRING)
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
+    tenant: str = field(STRING, tag=10_000)
 
 
 @message

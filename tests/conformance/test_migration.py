@@ -109,6 +109,25 @@ def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: Br
     assert describe_state(broker) == before
 
 
+@pytest.mark.parametrize("source", ["log", "snapshot"])
+def test_kafka_reads_metadata_records_that_have_a_tenant(switch_broker: BrokerSwitcher, source: str) -> None:
+    tenant, broker = "127.0.0.77", switch_broker(BrokerProcess)
+    with RawClient((broker.host, broker.port), source_host=tenant) as client:
+        client.create_topic("t", retention_ms="12345678")
+        growth = {"name": "t", "count": 2, "assignments": None}
+        assert client.request("create_partitions", 3, topics=[growth], timeout_ms=30_000).results[0].error_code == 0
+    broker.stop()
+    metadata_dir = broker.log_directories[0] / "__cluster_metadata-0"
+    if source == "log":
+        for path in sorted(metadata_dir.glob("*.checkpoint"))[1:]:
+            path.unlink()
+    assert tenant.encode() in max(metadata_dir.glob("*.log" if source == "log" else "*.checkpoint")).read_bytes()
+
+    with connect(switch_broker(KafkaProcess)) as client:
+        client.wait_for_topic("t", 2)
+        assert describe_configs(client, "t", "retention.ms")["retention.ms"][0] == "12345678"
+
+
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:

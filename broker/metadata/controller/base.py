@@ -41,14 +41,16 @@ from odradek.broker.metadata.controller.topics import (
 from odradek.broker.metadata.errors import (
     ControllerUnavailable,
     MetadataError,
+    MetadataLimitReached,
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
     TopicDeletionDisabled,
 )
-from odradek.broker.metadata.image import GROUP_RESOURCE, MetadataImage
+from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.log import Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.topic_names import protected_topics
+from odradek.broker.metadata.usage import MetadataBudget
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
@@ -64,12 +66,12 @@ from odradek.storage.types import TopicPartition
 logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
+G = TypeVar("G", CreateTopicResult, CreatePartitionsResult, AlterConfigResult)
 Planner = Callable[[MetadataImage, TopicControlContext], ControllerResult[R]]
 
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
 _CONFIG_CHARACTERS_PER_ENTRY = 100
-_MEASURED_RESOURCES_PER_ENTRY = 20
 
 SLOT_TIMEOUT_S = 60.0
 AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
@@ -96,7 +98,7 @@ class Controller(ABC):
         rng: Generates topic ids.
         run_in_executor: Runs blocking I/O and large operations.
         tasks: Owns the background tasks and receives their failures.
-        limits: Has the slots for the operations of clients.
+        limits: Has the limit on metadata and the slots for the operations of clients.
 
     Attributes:
         image: The committed metadata, which is visible to the rest of the broker.
@@ -114,6 +116,7 @@ class Controller(ABC):
         limits: ResourceLimits | None,
     ) -> None:
         limits = limits or ResourceLimits()
+        self._limit = limits.metadata
         self._slots = FairSemaphore(limits.metadata_changes)
         self._large_slots = FairSemaphore(limits.large_metadata_changes)
         self._topic_policy = topic_policy
@@ -124,6 +127,7 @@ class Controller(ABC):
         self._tasks = tasks
         self._node_id = topic_policy.broker_config.node_id
         self._publishers = MetadataPublishers()
+        self._publishers.subscribe(self._report_usage)
         self._failure: BaseException | None = None
         self._started = False
         self._auto_create_log = LogRateLimiter(AUTO_CREATE_WARNING_INTERVAL_NS)
@@ -210,10 +214,12 @@ class Controller(ABC):
             return []
         default_count = self._topic_policy.broker_config.num_partitions
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute_in_turn(
+            return await self._execute_growth(
                 tenant,
                 lambda image, policy: plan_within_quota(
-                    partial(plan_create_topics, image, topics, policy, self._new_topic_id)
+                    lambda charge: plan_create_topics(
+                        image, topics, policy, self._new_topic_id, charge, MetadataBudget(image, self._limit, tenant)
+                    )
                 ),
                 validate_only=validate_only,
                 size=sum(
@@ -288,11 +294,17 @@ class Controller(ABC):
         if not topics:
             return []
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute_in_turn(
+            return await self._execute_growth(
                 tenant,
                 lambda image, policy: plan_within_quota(
                     lambda charge: plan_create_partitions(
-                        image, topics, policy.cordoned_brokers(image), charge, self._protected_topics, policy.replicas
+                        image,
+                        topics,
+                        policy.cordoned_brokers(image),
+                        charge,
+                        self._protected_topics,
+                        policy.replicas,
+                        MetadataBudget(image, self._limit, tenant),
                     )
                 ),
                 validate_only=validate_only,
@@ -339,12 +351,15 @@ class Controller(ABC):
         size = len(entries) + _count_config_entries(change.value for entry in entries for change in entry.changes)
         stored = (self.image.configs.get(entry.resource, {}) for entry in entries[:MAX_INLINE_OPERATION_SIZE])
         size += _count_config_entries(value for configs in stored for value in configs.values())  # validated again
-        if any(entry.resource[0] == GROUP_RESOURCE for entry in entries):
-            size += len(self.image.configs) // _MEASURED_RESOURCES_PER_ENTRY
-        return await self._execute_in_turn(
+        return await self._execute_growth(
             tenant,
             lambda image, policy: plan_alter_configs(
-                image, entries, policy.resolver(image), self._node_id, self._protected_topics
+                image,
+                entries,
+                policy.resolver(image),
+                self._node_id,
+                self._protected_topics,
+                MetadataBudget(image, self._limit, tenant),
             ),
             validate_only=validate_only,
             size=size,
@@ -409,6 +424,19 @@ class Controller(ABC):
         return await self._execute_in_turn(
             UNKNOWN_TENANT, lambda image, _: planner(image), validate_only=validate_only, size=size
         )
+
+    async def _execute_growth(
+        self, tenant: str, planner: Planner[list[G]], *, validate_only: bool, size: int
+    ) -> list[G]:
+        """Like `_execute_in_turn`, for a planner that uses a MetadataBudget. Counts a rejection as a hit."""
+        results = await self._execute_in_turn(tenant, planner, validate_only=validate_only, size=size)
+        if any(isinstance(result.error, MetadataLimitReached) for result in results):
+            self._limit.record_hit(tenant)
+        return results
+
+    def _report_usage(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        if image.bytes_by_tenant != self._limit.used_by_tenant:
+            self._limit.set_usage(image.bytes_by_tenant)
 
     async def _execute_in_turn(self, tenant: str, planner: Planner[R], *, validate_only: bool, size: int) -> R:
         """Like `_execute`, whose queue is first in, first out. A tenant may have only a few operations in it."""

@@ -28,7 +28,9 @@ from odradek.broker.metadata.image import (
     ConfigResource,
     MetadataImage,
 )
+from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA_CONFIGS, check_topic_name
+from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, apply_list_operation
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
@@ -44,10 +46,7 @@ from odradek.config.validation import (
     validate_topic_configs,
 )
 from odradek.protocol.stored.cluster import ConfigRecord
-
-MAX_GROUP_CONFIGS_SIZE = 8_000_000
-"""In characters, for all groups together. A group need not exist to have configs, so no other limit covers them."""
-_CONFIG_OVERHEAD = 200
+from odradek.storage.limits import UNKNOWN_TENANT
 
 _OPERATIONS = frozenset(AlterConfigOpType)
 _NOT_A_LIST_TEMPLATE = "Can't {operation} to key {key} because its type is not LIST."
@@ -93,31 +92,6 @@ class ScheduledDeliveryValidator:
         yield from self._altered_topics.items()
 
 
-class _GroupConfigLimit:
-    """Enforces MAX_GROUP_CONFIGS_SIZE across the resources of one request."""
-
-    def __init__(self, image: MetadataImage) -> None:
-        self._configs = image.configs
-        self._size: int | None = None  # measured on first use
-
-    def update(self, name: str, current: Mapping[str, str], updated: Mapping[str, str]) -> None:
-        """Record a group's new configs, or raise PolicyViolation if they grow beyond the limit."""
-        if self._size is None:
-            self._size = sum(
-                _measure_configs(group, values)
-                for (resource_type, group), values in self._configs.items()
-                if resource_type == GROUP_RESOURCE
-            )
-        growth = _measure_configs(name, updated) - _measure_configs(name, current)
-        if growth > 0 and self._size + growth > MAX_GROUP_CONFIGS_SIZE:
-            raise PolicyViolation("The configs of all groups together are too large. Delete those of unused groups.")
-        self._size += growth
-
-
-def _measure_configs(name: str, values: Mapping[str, str]) -> int:
-    return len(values) * (_CONFIG_OVERHEAD + len(name)) + sum(map(len, values.values()))
-
-
 class ConfigChange(NamedTuple):
     """An operation on one config key."""
 
@@ -149,6 +123,7 @@ def plan_alter_configs(
     resolver: ConfigResolver,
     node_id: int,
     protected: Container[str] = (),
+    budget: MetadataBudget = UNLIMITED_BUDGET,
 ) -> ControllerResult[list[AlterConfigResult]]:
     """Validate config changes, and return their records and one result per resource in request order.
 
@@ -157,7 +132,6 @@ def plan_alter_configs(
     """
     counts = Counter(resource_change.resource for resource_change in resource_changes)
     delivery_validator = ScheduledDeliveryValidator(image, resolver)
-    group_limit = _GroupConfigLimit(image)
     records: list[object] = []
     results: list[AlterConfigResult] = []
     for resource_change in resource_changes:
@@ -165,9 +139,7 @@ def plan_alter_configs(
             check_well_formed(resource_change, counts[resource_change.resource])
             if resource_change.resource[0] == TOPIC_RESOURCE and resource_change.resource[1] in protected:
                 _check_keeps_fixed_configs(resource_change)
-            records.extend(
-                _plan_resource_change(image, resource_change, resolver, node_id, delivery_validator, group_limit)
-            )
+            records.extend(_plan_resource_change(image, resource_change, resolver, node_id, delivery_validator, budget))
         except MetadataError as error:
             results.append(AlterConfigResult(resource_change.resource, error.detached()))
         else:
@@ -197,9 +169,9 @@ def validate_new_topic_configs(configs: Iterable[tuple[str, str | None]], resolv
         raise InvalidConfiguration(str(error)) from error
 
 
-def topic_config_records(topic: str, configs: Mapping[str, str]) -> list[ConfigRecord]:
+def topic_config_records(topic: str, configs: Mapping[str, str], tenant: str = UNKNOWN_TENANT) -> list[ConfigRecord]:
     """Return one record per override."""
-    return list(_build_config_records((TOPIC_RESOURCE, topic), configs))
+    return list(config_records((TOPIC_RESOURCE, topic), configs.items(), tenant))
 
 
 def _plan_resource_change(
@@ -208,10 +180,10 @@ def _plan_resource_change(
     resolver: ConfigResolver,
     node_id: int,
     delivery_validator: ScheduledDeliveryValidator,
-    group_limit: _GroupConfigLimit,
+    budget: MetadataBudget,
 ) -> Iterator[ConfigRecord]:
-    resource_type, name = resource_change.resource
-    current = image.configs.get(resource_change.resource, {})
+    resource = resource_type, name = resource_change.resource
+    current = image.configs.get(resource, {})
     if resource_type == TOPIC_RESOURCE:
         if not name:
             raise InvalidRequest("Default topic resources are not allowed.")
@@ -219,7 +191,6 @@ def _plan_resource_change(
         updated = _alter_topic_configs(resource_change, current, delivery_validator.resolver)
         if name not in image.topics_by_name:
             raise UnknownTopicOrPartition(f"The topic '{name}' does not exist.")
-        delivery_validator.update_topic(name, updated)
     elif resource_type == BROKER_RESOURCE:
         _check_broker_resource_name(name, node_id)
         updated = _alter_broker_configs(resource_change, current, resolver)
@@ -228,16 +199,22 @@ def _plan_resource_change(
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
         updated = _alter_group_configs(resource_change, current, resolver)
-        group_limit.update(name, current, updated)
     elif resource_type == CLIENT_METRICS_RESOURCE:
         if not name:
             raise InvalidRequest("Subscription name can't be empty")
         updated = _alter_client_metrics_configs(resource_change, current)
     else:
         raise InvalidRequest(f"Unknown resource type {resource_type}")
+    tenant = budget.reserve(
+        measure_configs(resource, updated),
+        previous_size=measure_configs(resource, current),
+        holder=image.config_tenants.get(resource, UNKNOWN_TENANT),
+    )
+    if resource_type == TOPIC_RESOURCE:
+        delivery_validator.update_topic(name, updated)
     changed: dict[str, str | None] = {key: value for key, value in updated.items() if current.get(key) != value}
     changed |= {key: None for key in current if key not in updated}
-    return _build_config_records(resource_change.resource, changed)
+    return config_records(resource, changed.items(), tenant)
 
 
 def check_well_formed(resource_change: ResourceChange, occurrence_count: int) -> None:
@@ -357,9 +334,3 @@ def _apply_changes(
             text = apply_list_operation(definition, values.get(change.name), operation, text)
         values[change.name] = text
     return values
-
-
-def _build_config_records(resource: ConfigResource, values: Mapping[str, str | None]) -> Iterator[ConfigRecord]:
-    resource_type, name = resource
-    for key, value in values.items():
-        yield ConfigRecord(resource_type=resource_type, resource_name=name, name=key, value=value)

@@ -30,6 +30,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import partition_record
+from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_topic
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID
@@ -148,6 +149,7 @@ def plan_create_partitions(
     charge_quota: ChargeMutationQuota = unlimited_quota,
     protected: Container[str] = (),
     policy: ReplicaPolicy = LOCAL_REPLICAS,
+    budget: MetadataBudget = UNLIMITED_BUDGET,
 ) -> ControllerResult[list[CreatePartitionsResult]]:
     """Validate a CreatePartitions request, and return its records and one result per distinct topic.
 
@@ -167,16 +169,19 @@ def plan_create_partitions(
             added = _build_added_partitions(image, request, place)
             if len(records) + len(added) > MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of partitions per request.")
+            topic = image.topics_by_name[name]
+            count = len(topic.partitions)
+            tenant = budget.reserve(
+                measure_topic(count + len(added)), previous_size=measure_topic(count), holder=topic.tenant
+            )
             if not charge_quota(len(added)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
             results.append(CreatePartitionsResult(name, error.detached()))
             continue
-        topic = image.topics_by_name[name]
-        first_new_id = len(topic.partitions)
-        records.extend(
-            partition_record(topic.topic_id, first_new_id + i, partition) for i, partition in enumerate(added)
-        )
+        added_records = [partition_record(topic.topic_id, *entry) for entry in enumerate(added, count)]
+        added_records[0].tenant = tenant
+        records += added_records
         results.append(CreatePartitionsResult(name))
     return ControllerResult(records, results)
 

@@ -39,7 +39,7 @@ from odradek.broker.metadata.errors import (
     TopicIdNotFound,
     UnknownTopicOrPartition,
 )
-from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
+from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import (
     CLUSTER_METADATA,
@@ -53,6 +53,7 @@ from odradek.broker.metadata.topic_names import (
     has_collision_chars,
     protected_topics,
 )
+from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs, measure_topic
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ShareCoordinatorConfig, TransactionConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord, TopicRecord
@@ -166,6 +167,7 @@ def plan_create_topics(
     policy: TopicControlContext,
     new_topic_id: Callable[[], bytes],
     charge_quota: ChargeMutationQuota = unlimited_quota,
+    budget: MetadataBudget = UNLIMITED_BUDGET,
 ) -> ControllerResult[list[CreateTopicResult]]:
     """Validate a CreateTopics request, and return its records and one result per distinct name."""
     counts = Counter(topic.name for topic in topics)
@@ -187,6 +189,9 @@ def plan_create_topics(
             _check_name(image, name, names_by_collision_key)
             configs = validate_new_topic_configs(topic.configs, resolver)
             created = TopicImage(name, new_topic_id(), tuple(_build_partitions(image, topic, policy, place)))
+            if topic != internal_topic(name, policy):  # all tenants need these, whichever client requests them first
+                size = measure_topic(len(created.partitions)) + measure_configs((TOPIC_RESOURCE, name), configs)
+                created = created._replace(tenant=budget.reserve(size))
             if not charge_quota(len(created.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
@@ -320,8 +325,8 @@ def _build_assigned_partitions(image: MetadataImage, topic: NewTopic) -> list[Pa
 def _build_topic_records(topic: TopicImage, configs: Mapping[str, str]) -> list[object]:
     """Return the topic, config and partition records, in that order so that logs open with their configs."""
     return [
-        TopicRecord(name=topic.name, topic_id=topic.topic_id),
-        *topic_config_records(topic.name, configs),
+        TopicRecord(name=topic.name, topic_id=topic.topic_id, tenant=topic.tenant),
+        *topic_config_records(topic.name, configs, topic.tenant),
         *(
             partition_record(topic.topic_id, partition_id, partition)
             for partition_id, partition in enumerate(topic.partitions)

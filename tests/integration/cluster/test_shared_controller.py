@@ -27,6 +27,8 @@ from odradek.broker.metadata.errors import (
     TopicAlreadyExists,
 )
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.metadata.usage import measure_topic
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import SourcedValue
@@ -55,7 +57,7 @@ class Nodes:
         self.started: list[Node] = []
         self.failures: list[BaseException] = []
 
-    async def start(self, node_id: int, snapshot_bytes: int = 1 << 30) -> Node:
+    async def start(self, node_id: int, snapshot_bytes: int = 1 << 30, limits: ResourceLimits | None = None) -> Node:
         database = ClusterDatabase(self.postgres.url(self.name), Writer(100 + node_id, node_id, lambda _: None))
         resolver = ConfigResolver({"odradek.add.scram": SourcedValue(SCRAM_USER, "test")})
         config = BrokerConfig(node_id=node_id, metadata_log_max_record_bytes_between_snapshots=snapshot_bytes)
@@ -67,6 +69,7 @@ class Nodes:
             rng=SystemRng(),
             run_in_executor=asyncio.to_thread,
             tasks=tasks,
+            limits=limits,
         )
         node = Node(controller, database, tasks, [])
         self.started.append(node)
@@ -153,6 +156,22 @@ async def test_an_operation_is_planned_again_after_a_conflict_and_charged_once(
     lost, won = await first.controller.create_topics([NewTopic("contested", 4), NewTopic("t", 3)], charge_quota=charge)
     assert isinstance(lost.error, TopicAlreadyExists) and won.topic == first.controller.image.topics_by_name["t"]
     assert (charges, first.controller.conflict_count) == ([4, 3], 1)
+
+
+async def test_racing_brokers_enforce_one_share_of_the_metadata_limit(nodes: Nodes) -> None:
+    limits = [ResourceLimits() for _ in range(3)]
+    for each in limits:
+        each.metadata.resize(4 * measure_topic(10))
+    controllers = [(await nodes.start(node_id, 1, limits[node_id - 1])).controller for node_id in (1, 2)]
+    await asyncio.gather(
+        *(
+            controller.create_topics([NewTopic(f"t{index}", 10)], tenant="User:alice")
+            for index, controller in enumerate(controllers * 4)
+        )
+    )
+    await nodes.start(3, limits=limits[2])
+    await asyncio.gather(*(controller.catch_up() for controller in controllers))
+    assert [each.metadata.used_by_tenant for each in limits] == 3 * [{"User:alice": 3 * measure_topic(10)}]
 
 
 async def test_every_way_of_catching_up_sees_earlier_commits(nodes: Nodes) -> None:

@@ -23,6 +23,7 @@ def work_as_neighbour(deployment: Deployment) -> None:
     with deployment.create_tenant() as tenant:
         leader, coordinator = tenant.connect(), tenant.connect(deployment.group_coordinator)
         assert TOPIC in leader.topic_names()
+        _create_topic(tenant, leader)
         _produce_and_fetch(leader)
         group = _join_and_commit(tenant, coordinator)
         _consume_from_share_group(tenant, leader, coordinator)
@@ -30,6 +31,13 @@ def work_as_neighbour(deployment: Deployment) -> None:
         for path in ("/readyz", "/", f"/groups/{group}", f"/topics/{TOPIC}/records?partition=1"):
             result = tenant.http(path)
             assert result.status == 200, (path, result)
+
+
+def _create_topic(tenant: Tenant, client: RawClient) -> None:
+    configs = [{"name": "retention.ms", "value": "60000"}]
+    topic = {"name": tenant.new_id(), "num_partitions": 1, "replication_factor": 1, "configs": configs}
+    [result] = client.request("create_topics", 7, topics=[topic], timeout_ms=30_000).topics
+    assert result.error_code == 0, result
 
 
 def _produce_and_fetch(leader: RawClient) -> None:

@@ -16,6 +16,7 @@ from odradek.broker.metadata.image import EndpointImage
 from odradek.broker.metadata.log import MAX_BATCH_BYTES, MetadataLog, Voter, format_metadata_dir
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.quota.clients import RequestQuotas
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.resolver import ConfigResolver
@@ -49,6 +50,7 @@ class Node:
         self.flushes = 0
         self.flush: Callable[[Callable[[], Any]], Any] | None = None
         self.tasks = TaskOwner("test")
+        self.limits = ResourceLimits()
         self._seed = 0
 
     @property
@@ -88,6 +90,7 @@ class Node:
             rng=SeededRng(self._seed),
             run_in_executor=self._run_in_executor,
             tasks=self.tasks,
+            limits=self.limits,
         )
 
     def registration(self) -> BrokerRegistration:

@@ -1,7 +1,7 @@
 """Converts stored messages to the JSON that Kafka's tools print.
 
-Field names are camel case, bytes are Base64 and UUIDs are strings. Tagged fields with default values are omitted.
-Mirrors Kafka's JsonConverterGenerator.
+Field names are camel case, bytes are Base64 and UUIDs are strings. Tagged fields with default values are omitted,
+and so are Odradek's extensions. Mirrors Kafka's JsonConverterGenerator.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from odradek.protocol.uuids import format_uuid
 
 _ESCAPE_PATTERN = re.compile(r"\\(?:u00[0-9a-f]{2}|.)")
 _DECIMAL_NOTATION_MIN, _DECIMAL_NOTATION_MAX = 1e-3, 1e7
+_FIRST_EXTENSION_TAG = 10_000
 
 
 @cache
 def _fields(message_type: Any) -> list[tuple[str, str, FieldSpec]]:
-    return [(name, camel_case(name), spec) for name, spec in field_specs(message_type).items()]
+    specs = field_specs(message_type).items()
+    return [(name, camel_case(name), spec) for name, spec in specs if (spec.tag or 0) < _FIRST_EXTENSION_TAG]
 
 
 @cache

@@ -353,21 +353,6 @@ def test_invalid_group_and_client_metrics_configs_are_rejected(entry: ResourceCh
     assert ([type(item) for item in errors], image.configs) == ([error], {})
 
 
-def test_total_size_of_group_configs_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    key = "share.auto.offset.reset"
-    groups = [(GROUP_RESOURCE, str(index).ljust(32_000, "g")) for index in range(300)]
-    image, errors = apply_changes(image_with(), [change(group, (key, "earliest")) for group in groups])
-    assert errors[:200] == [None] * 200
-    assert isinstance(errors[-1], PolicyViolation)
-    rejected = change(groups[-1], (key, "earliest"))
-    assert isinstance(apply_changes(image, [rejected])[1][0], PolicyViolation)
-    assert apply_changes(image, [replace_all(groups[0]), rejected])[1] == [None, None]
-
-    monkeypatch.setattr(configs, "MAX_GROUP_CONFIGS_SIZE", 1)
-    allowed = [replace_all(groups[0]), change(groups[1], (key, "latest")), change(T, ("retention.ms", "1"))]
-    assert apply_changes(image, allowed)[1] == [None] * 3
-
-
 @pytest.mark.parametrize(("replica_count", "executor_calls"), [(10, 0), (4000, 2)])
 async def test_long_values_are_validated_in_an_executor(
     node: Node, monkeypatch: pytest.MonkeyPatch, replica_count: int, executor_calls: int

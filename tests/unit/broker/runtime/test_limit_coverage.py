@@ -19,6 +19,7 @@ HISTORY = "evicts from the heaviest tenant, and is full in normal operation"
 OUTSIDE_THE_TABLE = {
     "api/telemetry/store.py:_eviction": HISTORY,
     "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,
+    "metadata/usage.py:planned": "a copy of odradek.metadata.max.bytes for one plan",
     "monitoring/components.py:reader_limit": "serves the holders of http.console.requests in turn",
     "runtime/request_errors.py:_eviction": HISTORY,
     "security/audit.py:_eviction": HISTORY,

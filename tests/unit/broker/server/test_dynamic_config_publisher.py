@@ -11,6 +11,7 @@ import pytest
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
+from odradek.broker.metadata.usage import measure_topic
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.server.publishers import DynamicConfigPublisher, accepts_replicas
 from odradek.config.resolver import ConfigResolver
@@ -37,6 +38,7 @@ class Harness:
         listeners = SimpleNamespace(update_limits=self.limits.append)
         self.moves: list[AlterLogDirsConfig] = []
         moves = SimpleNamespace(reconfigure=self.moves.append)
+        self.resource_limits = ResourceLimits()
         self.publisher = DynamicConfigPublisher(
             dynamic_config,
             self.logs,
@@ -44,7 +46,7 @@ class Harness:
             cast("Any", listeners),
             cast("Any", moves),
             MetricsConfig(),
-            ResourceLimits(),
+            self.resource_limits,
         )
 
     def image(self, **values: str) -> MetadataImage:
@@ -79,6 +81,13 @@ def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
     assert [limits.max_connections for limits in harness.limits] == [7]
     assert [config.max_bytes_per_second for config in harness.moves] == [1000]
     assert harness.publisher.metrics_config == MetricsConfig(("jmx",), per_partition=False)
+
+
+def test_metadata_limit_is_dynamic(harness: Harness) -> None:
+    harness.publisher.apply(MetadataImage("c", configs={(BROKER_RESOURCE, ""): {"odradek.metadata.max.bytes": "7"}}))
+    assert harness.resource_limits.metadata.maximum == 7
+    harness.publisher.apply(MetadataImage("c"))
+    assert harness.resource_limits.metadata.available("User:alice") >= 100_000 * measure_topic(1)
 
 
 def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:
