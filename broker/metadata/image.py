@@ -141,6 +141,15 @@ class MetadataImage:
     bytes_by_tenant: Mapping[str, int] = field(default_factory=dict, compare=False)
     """The estimated memory of each tenant's topics and configs, which MetadataImageBuilder derives."""
 
+    def topic_tenants(self, name: str) -> set[str]:
+        """Return the tenants that a topic and its configs count towards. The result is empty if the topic is unknown.
+
+        Args:
+            name: The topic name.
+        """
+        topic = self.topics_by_name.get(name)
+        return set() if topic is None else {topic.tenant, self.config_tenants.get((TOPIC_RESOURCE, name), topic.tenant)}
+
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.
 

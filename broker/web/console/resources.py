@@ -19,6 +19,7 @@ from odradek.broker.web.console.model import (
     SettingRow,
     TopicDetail,
     TopicRow,
+    Visibility,
 )
 from odradek.broker.web.console.pagination import (
     BAD_REQUEST,
@@ -52,6 +53,8 @@ from odradek.broker.web.server import HttpError
 
 NOT_FOUND = "404 Not Found"
 MAX_NUMBER_DIGITS = 19
+TENANT_SEARCH_PREFIX = "tenant:"
+"""No topic name contains a colon."""
 _SUMMED_FIELDS = [
     "segment_count",
     "size_bytes",
@@ -83,16 +86,24 @@ async def gather_inventory(page: PageContext) -> Inventory:
 
 
 async def show_topics(page: PageContext) -> PageRenderers:
-    """List the topics."""
+    """List the topics. A user who may describe everything can also search for those of a tenant."""
     query = parse_list_query(page.request.query, TOPIC_SORT_KEYS)
     own_rows = await read_from(page, page.components.config.node_id, read_hosted_topics)
     peer_ids = list_peers(page)
     results = await read_peer_topics(page, peer_ids)
     missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
     broker = read_broker_summary(page.components, page.user)
+    is_tenant_search = query.search.startswith(TENANT_SEARCH_PREFIX) and broker.visibility is Visibility.EVERYTHING
+    image = page.client.image if is_tenant_search else None
+
+    def get_searched_text(row: TopicRow) -> str:
+        """Return the text that must contain the search text. A tenant must match exactly."""
+        if image is None:
+            return row.name
+        return query.search if query.search.removeprefix(TENANT_SEARCH_PREFIX) in image.topic_tenants(row.name) else ""
 
     def result_page() -> ResultPage[TopicRow]:
-        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
+        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, get_searched_text)
 
     return PageRenderers(
         lambda: render(
