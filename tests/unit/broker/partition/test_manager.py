@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.runtime.limits import PARTITION_BYTES
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -92,6 +94,23 @@ def test_deleted_topic_is_removed_immediately_and_purged_after_delay(hosted: Par
     assert purge_deleted_logs(hosted.logs, NOW_MS + 59_999) == 0
     assert purge_deleted_logs(hosted.logs, NOW_MS + 60_000) == 1
     assert dirs_in(tmp_path) == []
+
+
+def test_deleted_partition_keeps_little_memory_until_it_is_purged(hosted: PartitionHost) -> None:
+    count = 50
+
+    def create_and_delete(name: str) -> int:
+        hosted.create(name, count).append(batch())
+        hosted.delete(name)
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        before, after = create_and_delete("first"), create_and_delete("second")
+    finally:
+        tracemalloc.stop()
+    assert len(hosted.logs.deleted_logs) == 2 * count
+    assert (after - before) / count < PARTITION_BYTES / 4
 
 
 def test_topic_can_be_recreated_before_old_files_are_purged(hosted: PartitionHost) -> None:
