@@ -308,7 +308,7 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "odradek.metadata.max.bytes",
         LONG,
-        805_306_368,
+        402_653_184,
         Range(-1),
         MEDIUM,
         "Maximum estimated memory for topics, partitions and the configs of topics, groups and client metrics. At the "

@@ -64,7 +64,7 @@ spec:
               memory: 256Mi
             # The limit includes the page cache. The broker uses up to half of it to cache written data.
             limits:
-              memory: 2Gi
+              memory: 3Gi
           volumeMounts:
             - name: data
               mountPath: /var/lib/kafka/data

@@ -3,25 +3,18 @@
 Each attack on this limit has its own area, because the first attacker on a broker remains its heaviest tenant.
 """
 
-import time
-
-from tests.support.tenant_attacks.areas.group_configs import configure_unused_groups
 from tests.support.tenant_attacks.areas.state import fill
 from tests.support.tenant_attacks.deployment import Tenant
 from tests.support.tenant_attacks.registry import Area
 
 AREA = Area({"odradek.metadata.max.bytes": 2_000_000})
-MAX_DURATION_S = 40
-"""The default limit allows 120,000 partitions. If the broker is too slow for that, configs fill the rest."""
 
 
 @AREA.attack("odradek.metadata.max.bytes", is_stored=True)
 def create_partitions(attacker: Tenant, maximum: int) -> None:
-    client, deadline = attacker.connect(), time.monotonic() + MAX_DURATION_S
+    client = attacker.connect()
 
     def create_and_grow(count: int) -> bool:
-        if time.monotonic() > deadline:
-            return True
         name = attacker.new_id()
         topic = {"name": name, "num_partitions": count, "replication_factor": 1}
         growth = {"name": name, "count": 2 * count, "assignments": None}
@@ -31,5 +24,3 @@ def create_partitions(attacker: Tenant, maximum: int) -> None:
         )
 
     fill(create_and_grow, min(500, maximum // 50_000))
-    if time.monotonic() > deadline:
-        configure_unused_groups(attacker, maximum)
