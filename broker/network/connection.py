@@ -364,13 +364,17 @@ class Connection:
         is_stalled = are_files_scarce and idle_s > contended_timeout_s and bool(self.send_queue.list_files())
         if self._large_buffer is not None and not is_stalled:
             memory = self._resources.request_memory
-            is_receiving, is_overdue = self.large_frame is not None, now - self._reserved_at > timeout_s
+            is_receiving, held_s = self.large_frame is not None, now - self._reserved_at
             if not memory.is_blocking_others(self):
                 is_stalled = is_receiving and idle_s > timeout_s
-            elif is_receiving:
-                is_stalled = is_overdue or idle_s > contended_timeout_s
-            else:  # the handler is suspended
-                is_stalled = not memory.try_demote(self) and is_overdue
+            else:
+                is_overdue = held_s > timeout_s or (
+                    held_s > contended_timeout_s and memory.is_starving_lighter_tenant(self, now - contended_timeout_s)
+                )
+                if is_receiving:
+                    is_stalled = is_overdue or idle_s > contended_timeout_s
+                else:  # the handler is suspended
+                    is_stalled = not memory.try_demote(self) and is_overdue
         if is_stalled:
             self.close()
         return is_stalled

@@ -8,7 +8,8 @@
 
 A large frame reserves its whole size, and is not read while it waits for the reservation. It never needs a second one,
 so partly received frames cannot deadlock. The waiting tenants are served in turn. A tenant's first frame may exceed a
-pool by a tenth, because a single frame of another tenant can fill it.
+pool by a tenth, because a single frame of another tenant can fill it. If a frame still does not fit, the heaviest tenant
+loses its slow connections (see `RequestMemory.is_starving_lighter_tenant`).
 """
 
 from __future__ import annotations
@@ -125,6 +126,7 @@ class _Frame:
         self.pool = pool
         self.size = size
         self.tenant = tenant
+        self.queued_at = 0.0  # event loop time
 
 
 class RequestMemory:
@@ -189,6 +191,7 @@ class RequestMemory:
         if pool.waiters or not pool.fits(size, tenant):
             if not is_buffer_full:
                 return False
+            frame.queued_at = asyncio.get_running_loop().time()
             self._waiting[user] = frame
             pool.waiters.setdefault(tenant, OrderedDict())[user] = frame
             if pool.find_next() is not user:
@@ -238,6 +241,24 @@ class RequestMemory:
             return False
         held = frame.pool.limit.used_by_tenant
         return any(held.get(tenant, 0) <= held[frame.tenant] for tenant in frame.pool.waiters)
+
+    def is_starving_lighter_tenant(self, user: MemoryUser, queued_before: float) -> bool:
+        """Return whether `user` belongs to the heaviest tenant, and a lighter tenant's next frame does not fit.
+
+        The waiting frame counts towards its tenant. Otherwise announcing a huge frame would disconnect other clients.
+
+        Args:
+            user: A connection that has a reservation.
+            queued_before: Frames that began to wait after this event loop time are ignored.
+        """
+        frame = self._reserved[user]
+        pool, held = frame.pool, frame.pool.limit.used_by_tenant
+        for tenant, queue in pool.waiters.items():
+            waiting = queue[next(iter(queue))]
+            is_lighter = held.get(tenant, 0) + waiting.size < held[frame.tenant]
+            if is_lighter and waiting.queued_at < queued_before and not pool.fits(waiting.size, tenant):
+                return frame.tenant == pool.limit.find_heaviest_tenant()
+        return False
 
     def evict_for_waiters(self) -> None:
         """In each pool for which a tenant without a reservation waits, close the heaviest tenant's connections."""

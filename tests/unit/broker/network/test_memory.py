@@ -1,5 +1,7 @@
 """The limits on request and response memory."""
 
+import asyncio
+
 import pytest
 
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
@@ -14,8 +16,8 @@ TIMEOUT_S = 3_600
 class Server:
     """Responds to "big" with 2 MiB and to anything else with "ok"."""
 
-    def __init__(self):
-        self.requests, self.responses = ResourceLimit("", 8 * MIB), ResourceLimit("", 5 * MIB)
+    def __init__(self, request_bytes=8 * MIB):
+        self.requests, self.responses = ResourceLimit("", request_bytes), ResourceLimit("", 5 * MIB)
         self.memory = RequestMemory(self.requests)
         self.resources = create_resources(
             self, request_memory=self.memory, response_memory=ResponseMemory(self.responses)
@@ -130,6 +132,34 @@ async def test_frame_that_needs_the_whole_pool_is_not_starved(server):
         peer.close()
         await light.exchange()
     assert light.responses == [b"ok"]
+
+
+def close_trickling(peers, seconds):
+    """Run the stall check after some time, as if each client had just sent a byte. Return which ones it closes."""
+    now = asyncio.get_running_loop().time() + seconds
+    for peer in peers:
+        peer.connection.last_active = now
+    return [peer.connection.close_if_stalled(now, TIMEOUT_S, False) for peer in peers]
+
+
+@pytest.mark.parametrize(
+    ("held", "size", "closed"),
+    [
+        pytest.param([("heavy", 20)], 5, [True], id="one frame fills the pool"),
+        pytest.param([("other", 5), ("heavy", 6), ("heavy", 6)], 7, [False, True, False], id="only as many as needed"),
+        pytest.param([("heavy", 10)], 15, [False], id="the waiting tenant would be heavier"),
+    ],
+)
+async def test_trickling_connections_of_the_heaviest_tenant_yield_to_a_lighter_one(held, size, closed):
+    server = Server(request_bytes=40 * MIB)
+    peers = [await server.send(mib * MIB, missing=(mib - 1) * MIB, host=host) for host, mib in held]
+    light = await server.send(size * MIB, host="light")
+    assert not any(close_trickling(peers, TIMEOUT_S / 20)) and not light.responses
+    assert close_trickling(peers, TIMEOUT_S / 5) == closed
+    await light.exchange()
+    assert light.responses == [b"ok"] * any(closed)
+    for peer in server.peers:
+        peer.close()
 
 
 async def test_buffered_bytes_move_to_the_principal_at_login(server):
