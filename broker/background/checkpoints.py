@@ -23,6 +23,7 @@ from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms
+from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.names import (
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
@@ -33,6 +34,9 @@ CHECKPOINT_POOL = "checkpoints"
 
 CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
 """Interval between checks whether a segment roll or a log directory move has requested an early checkpoint."""
+
+PRODUCER_TENANTS_INTERVAL_MS = 5_000
+"""Producers that were added within this time before a crash are loaded without a tenant."""
 
 PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
@@ -121,6 +125,7 @@ class CheckpointScheduler:
             )
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
         scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
+        scheduler.schedule_periodic("producer-tenants", PRODUCER_TENANTS_INTERVAL_MS, self.save_producer_tenants)
 
     async def flush_and_checkpoint(self, only: LogDir | None = None) -> None:
         """Flush the logs of one or all directories, then checkpoint the recovery points."""
@@ -195,6 +200,15 @@ class CheckpointScheduler:
         while unlinks:
             await self._executors.run_io(log_dir.path, unlinks[0])
             del unlinks[0]
+
+    async def save_producer_tenants(self) -> None:
+        """Save the tenants of new producers, except on stalled or full disks."""
+        async for partition in sliced(iter_snapshot(self._partitions)):
+            try:
+                if not partition.log.disk.is_blocked:
+                    partition.log.save_producer_tenants()
+            except StorageFailure as failure:
+                self._partitions.handle_storage_failure(failure)
 
     async def expire_producers(self) -> None:
         """Remove producers that have been idle for longer than producer.id.expiration.ms."""

@@ -3,6 +3,7 @@
 Layout, big-endian: CRC-32C u32 of the rest, version i16 = 0, end offset i64, cleaner offset i64, delivery watermark
 i64, epoch count i32, producer count i32; the leader epochs (epoch i32, start offset i64); then the producers, each
 followed by its retained batches. Kafka's producer snapshot is not enough, because it has only the last of five batches.
+Any remaining bytes are the tenants of the producers (`encode_tenants`), which earlier releases ignore.
 
 A transaction whose marker is below the end offset counts as complete, so the state may be stored only once the end
 offset is committed. The largest timestamp is not included, because the remote segments have it.
@@ -20,6 +21,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata, ProducerStateEntry
+from odradek.storage.producers.tenants import encode_tenants, restore_tenants
 from odradek.storage.remote.metadata import RemoteLog
 
 _VERSION: Final = 0
@@ -68,6 +70,7 @@ def encode_stored_state(state: StoredState) -> bytes:
             )
             for batch in entry.batches
         ]
+    parts.append(encode_tenants(producers, end_offset))
     body = b"".join(parts)
     return crc32c(body).to_bytes(4, "big") + body
 
@@ -102,6 +105,7 @@ def decode_state(data: bytes) -> StoredState:
             entry.batches += [BatchMetadata(*take(_BATCH)) for _ in range(batch_count)]
     except StructError as error:
         raise CorruptSnapshot("the partition state is incomplete") from error
+    restore_tenants({entry.producer_id: entry for entry in state.producers}, data[position:])
     return state
 
 

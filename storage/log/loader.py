@@ -56,6 +56,7 @@ from odradek.storage.producers.snapshot import (
     snapshot_path,
     take_snapshot,
 )
+from odradek.storage.producers.tenants import restore_tenants
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
@@ -68,6 +69,7 @@ from odradek.storage.segment.names import (
     LEADER_EPOCH_CHECKPOINT,
     LOG_SUFFIX,
     PARTITION_METADATA,
+    PRODUCER_TENANTS_FILE,
     SWAP_SUFFIX,
     TEMPORARY_SUFFIXES,
     TIME_INDEX_SUFFIX,
@@ -87,6 +89,7 @@ COPY_BUFFER_BYTES = 1 << 20
 
 _REPLACEABLE_FILES = (
     FLUSHED_OFFSET_FILE,
+    PRODUCER_TENANTS_FILE,
     PARTITION_METADATA + TMP_SUFFIX,
     *(LEADER_EPOCH_CHECKPOINT + suffix for suffix in ("", TMP_SUFFIX, FLUSH_TMP_SUFFIX)),
 )
@@ -298,6 +301,8 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         log_end_offset,
         is_producer_state_rebuilt=is_producer_state_rebuilt,
     )  # pass 8
+    if PRODUCER_TENANTS_FILE in files and not state.producers.is_empty:
+        restore_tenants(state.producers.producers, state.fs.read_file(os.path.join(state.path, PRODUCER_TENANTS_FILE)))
     recovery_point = (
         log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
     )  # pass 9

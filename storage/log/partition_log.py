@@ -47,6 +47,7 @@ from odradek.storage.log.truncation import LogHistory, advance_log_start, trunca
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.producers.tenants import encode_tenants, restore_tenants, save_tenants
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.local_log import LogOffsets
@@ -576,6 +577,16 @@ class PartitionLog:
         """Return the number of producers of each tenant. Scans all producers."""
         return self._state.producers.measure()
 
+    def save_producer_tenants(self) -> None:
+        """Write the tenants of the producers if they have changed, without an fsync. Scans all producers if it does.
+
+        Raises:
+            StorageFailure: The write failed.
+        """
+        state = self._state
+        if state.producers.has_unsaved_tenants and not state.is_closed and not state.config.is_cache:
+            state.with_storage_errors("write to", lambda: save_tenants(state.fs, state.path, state.producers))
+
     def admit_producer(self, producer_id: int, tenant: str) -> None:
         """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
 
@@ -762,13 +773,16 @@ class PartitionLog:
             self._state.recopy_from_offset = offset
 
     def inherit_from(self, previous: PartitionLog) -> None:
-        """Inherit the remote log and the delivery watermark of the `previous` log, which has the same records.
+        """Inherit the remote log, delivery watermark and producer tenants of a log that has the same records.
 
         Args:
             previous: The log that this one replaces in a log directory move.
         """
         self._state.remote = previous.remote
         self._state.inherit_delivery_state(previous._state)
+        producers = self._state.producers
+        restore_tenants(producers.producers, encode_tenants(previous.active_producers(), previous.log_end_offset))
+        producers.has_unsaved_tenants = True
 
     def flush(self) -> None:
         """Flush the log synchronously.
@@ -803,6 +817,7 @@ class PartitionLog:
         self.durability.flush()
         active.seal()
         state.producers.map_end_offset = state.offsets.log_end_offset
+        save_tenants(state.fs, state.path, state.producers)
         if take_snapshot(state.fs, state.path, state.producers):
             state.fs.sync_dir(state.path)
 

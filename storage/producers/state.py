@@ -128,7 +128,7 @@ class ProducerStateEntry:
         current_txn_first_offset: int = NO_OFFSET,
     ) -> None:
         self.producer_id = producer_id
-        self.tenant = UNKNOWN_TENANT  # snapshots have Kafka's format and do not store it
+        self.tenant = UNKNOWN_TENANT  # not part of a snapshot; see tenants.py
         self.sender = UNKNOWN_TENANT  # the tenant of the latest batch, whose retention applies
         # Written by every append and marker of this producer.
         self.producer_epoch = producer_epoch
@@ -215,6 +215,7 @@ class ProducerStateManager:
         "_partition_limit",
         "_unreplicated_txns",
         "expiration_ms",
+        "has_unsaved_tenants",
         "last_snapshot_offset",
         "limit",
         "map_end_offset",
@@ -240,6 +241,7 @@ class ProducerStateManager:
         self._unreplicated_txns = _NO_TXNS
         self.verifications = VerificationTracker()
         self.limit = ResourceLimit()  # shared by all partitions; set by PartitionLog
+        self.has_unsaved_tenants = False
         # A quarter of `limit`, which bounds the size of a snapshot. Exists only while there are many producers.
         self._partition_limit: ResourceLimit | None = None
 
@@ -289,6 +291,8 @@ class ProducerStateManager:
         entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
         guard = self.verifications.guards.get(producer_id)
         entry.tenant = entry.sender = tenant if guard is None else guard.tenant
+        if entry.tenant:
+            self.has_unsaved_tenants = True
         return entry
 
     def _should_remember_marker(self, producer_id: int) -> bool:
@@ -465,8 +469,9 @@ class ProducerStateManager:
             self.verifications.invalidate(producer_id)
         elif tenant:
             entry.sender = tenant
-            if not entry.tenant:  # otherwise a tenant could keep its producers, and get a new share after each restart
+            if not entry.tenant:  # it was loaded without one
                 entry.tenant = tenant
+                self.has_unsaved_tenants = True
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)

@@ -1,5 +1,6 @@
 """Limits on coordinator and producer state, and running out of file descriptors."""
 
+import itertools
 import json
 import resource
 import time
@@ -92,6 +93,30 @@ def test_state_above_the_limits_is_loaded_and_usable_but_cannot_grow(broker_fact
         assert write_marker(client, "t", 141, 0) == REJECTED
         codes = [produce_as(client, 100 + index, partition=1).error_code for index in range(GUARANTEED_PRODUCERS + 1)]
         assert codes == [0] * GUARANTEED_PRODUCERS + [REJECTED]
+
+
+@pytest.mark.slow
+def test_restarts_give_a_tenant_no_new_share_of_the_producer_ids(broker_factory):
+    broker, producer_ids = broker_factory({"odradek.max.producer.ids": "400"}), itertools.count()
+
+    def fill(client, partitions):
+        """Return how many new producers the partitions accept."""
+        codes = [produce_as(client, next(producer_ids), partition=index).error_code for index in partitions * 100]
+        return codes.count(0)
+
+    with connect(broker, "127.0.0.2") as heavy:
+        heavy.create_topic("t", 5)
+        assert fill(heavy, [0]) == 90  # its share of the partition's quarter
+        eventually(lambda: (broker.data_directory / "t-0/producer-tenants").read_bytes().endswith(b"}"))
+    broker.kill()
+    broker.start()
+    for expected_count in (270, 0, 0):
+        with connect(broker, "127.0.0.2") as heavy:
+            eventually(lambda: 'limit="odradek.max.producer.ids",tenant="127.0.0.2"' in broker.http_get("/metrics"))
+            assert (fill(heavy, [0]), fill(heavy, [1, 2, 3, 4])) == (0, expected_count)
+        broker.restart()
+    with connect(broker) as light:
+        assert fill(light, [0]) == 9
 
 
 def test_group_limit_is_reported_and_deletion_frees_it(broker_factory):

@@ -108,7 +108,7 @@ def test_neighbour_works_beside_stored_state_also_after_a_restart(deploy, mode, 
         assert owners[limit] in [state.heaviest_tenant for state in states], (limit, states)
         return True
 
-    for limit in owners.keys() - {"odradek.max.producer.ids"}:  # producer snapshots do not store tenants
+    for limit in owners:
         eventually(partial(is_attributed, limit), interval_s=0.2)
     check_neighbour(deployment)
 
