@@ -8,8 +8,8 @@
 
 A large frame reserves its whole size, and is not read while it waits for the reservation. It never needs a second one,
 so partly received frames cannot deadlock. The waiting tenants are served in turn. A tenant's first frame may exceed a
-pool by a tenth, because a single frame of another tenant can fill it. If a frame still does not fit, the heaviest tenant
-loses its slow connections (see `RequestMemory.is_starving_lighter_tenant`).
+pool by a tenth, because a single frame of another tenant can fill it. If a frame still does not fit, the heaviest
+tenant loses its slow connections (see `RequestMemory.is_starving_lighter_tenant`).
 """
 
 from __future__ import annotations

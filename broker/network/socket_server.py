@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
-from odradek.broker.network.connection_slots import ConnectionSlots
+from odradek.broker.network.connection_slots import GUARANTEED_PENDING_CONNECTIONS, ConnectionSlots
 from odradek.broker.network.memory import Holders, RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
@@ -24,6 +24,7 @@ from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, get_tenant
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -39,14 +40,17 @@ REJECTION_LOG_INTERVAL_MS = 1_000
 ACCEPT_PAUSE_MS = 100
 """Back-off after accept() fails, for example because the process is out of file descriptors."""
 MAX_THROTTLED_CONNECTIONS = 2048
-MAX_THROTTLED_RESERVED_FDS = 16
-"""How many reserved descriptors the throttled connections may use, each for another address."""
 
 
 class _AcceptedSocket(NamedTuple):
     socket: socket.socket
     host: str
     port: int
+
+
+class _ReachedLimit(NamedTuple):
+    name: str  # with its value, such as "max.connections=100"
+    listeners: tuple[str, ...]  # the listeners that share it
 
 
 class LoginPolicy(NamedTuple):
@@ -65,8 +69,7 @@ class SocketServer:
         page_loader: Loads file regions into the page cache before they are sent.
         rate_quotas: Enforces connection creation rate limits.
         resource_limits: Limits on memory and file descriptors. None disables them.
-        first_reserved_fd: Reject a connection whose socket descriptor is at least this number, so that descriptors
-            remain for log segments.
+        max_sockets: The number of file descriptors for open and throttled connections.
         tls_acceptor: Creates the transports of TLS listeners. Required if there are any.
         sockets: Creates the listening sockets, and the transports of the other listeners.
     """
@@ -79,7 +82,7 @@ class SocketServer:
         *,
         rate_quotas: ConnectionRateQuotas,
         resource_limits: ResourceLimits | None = None,
-        first_reserved_fd: int = sys.maxsize,
+        max_sockets: int = sys.maxsize,
         tls_acceptor: TlsAcceptor | None = None,
         sockets: Sockets = SYSTEM_SOCKETS,
     ) -> None:
@@ -93,7 +96,6 @@ class SocketServer:
         self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
         self._slots = ConnectionSlots(self._resource_limits.connections)
         self._rate_quotas = rate_quotas
-        self._first_reserved_fd = first_reserved_fd
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskOwner("connections")
@@ -108,7 +110,8 @@ class SocketServer:
         self._counts_by_listener: Counter[str] = Counter()
         # Accepted sockets that exceeded a connection rate limit and are waiting to be admitted or closed.
         self._throttled_sockets: Holders[socket.socket] = Holders(self._resource_limits.throttled_connections)
-        self._throttled_sockets.limit.resize(min(MAX_THROTTLED_CONNECTIONS, first_reserved_fd // 2))
+        self._throttled_sockets.limit.resize(min(MAX_THROTTLED_CONNECTIONS, max_sockets // 5))
+        self._max_connection_fds = max_sockets - self._throttled_sockets.limit.maximum
         self._admission_queues: dict[str, TenantQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
         self.update_limits(config.limits)
         self._accepted_count = 0
@@ -137,7 +140,7 @@ class SocketServer:
             limits: The connection count and connection creation rate limits.
         """
         self._limits = limits
-        self._resource_limits.connections.resize(min(limits.max_connections, self._first_reserved_fd))
+        self._resource_limits.connections.resize(min(limits.max_connections, self._max_connection_fds))
         self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
         self._rate_quotas.update_limits(limits)
 
@@ -267,8 +270,7 @@ class SocketServer:
     def _hold_throttled(self, client_socket: socket.socket, host: str) -> bool:
         """Count a socket that has to wait and return True, or close it if its address has too many."""
         throttled = self._throttled_sockets
-        fd_limit = self._first_reserved_fd + (0 if host in throttled.by_tenant else MAX_THROTTLED_RESERVED_FDS)
-        if throttled.limit.available(host) < 1 or client_socket.fileno() >= fd_limit:
+        if throttled.limit.available(host) < 1:
             throttled.limit.record_hit(host)
             client_socket.close()
             return False
@@ -278,11 +280,10 @@ class SocketServer:
     def _admit(self, accepted: _AcceptedSocket, listener: ListenerConfig) -> None:
         """Start serving an accepted socket, or reject it if it exceeds a limit."""
         client_socket, host, port = accepted
-        exceeded_limit = self._find_exceeded_limit(host, listener.name, client_socket.fileno())
-        victim = None if exceeded_limit is None else self._find_victim(host, listener.name)
-        if exceeded_limit is not None and victim is None:
+        host_limit = self._limits_per_host.get(host, self._limits.max_connections_per_ip)
+        if self._counts_by_host[host] >= host_limit:
             client_socket.close()
-            self._record_rejection(listener, host, exceeded_limit)
+            self._record_rejection(listener, host, f"max.connections.per.ip={host_limit}")
             return
         throttle_ms = self._rate_quotas.record_ip_connection(listener.name, host) if self._rate_quotas.is_active else 0
         if throttle_ms:
@@ -290,13 +291,10 @@ class SocketServer:
                 self._scheduler.call_later(throttle_ms, self._close_throttled, client_socket)
             self._record_rejection(listener, host, "connection_creation_rate")
             return
-        if exceeded_limit is not None and victim is not None:
-            victim.close()
-            self._record_rejection(listener, host, exceeded_limit, "closed another tenant's connection to admit one")
-            if client_socket.fileno() >= self._first_reserved_fd:
-                with suppress(OSError):  # moves to the descriptor that has just been freed
-                    client_socket, reserved = client_socket.dup(), client_socket
-                    reserved.close()
+        is_pending = listener.uses_tls or listener.name in self._logins
+        if not self._try_add_pending(listener, host) or not (is_pending or self._try_establish(listener, host)):
+            client_socket.close()
+            return
         client_socket.setblocking(False)
         with suppress(OSError):  # fails on macOS after a connection reset, which the first read reports
             client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -312,7 +310,8 @@ class SocketServer:
             policy, resources = self._logins[listener.name]
             timeout_s = self._config.authentication_timeout_ms / 1000
             connection.require_login(policy.create_gate(connection.context), resources, timeout_s)
-        self._slots.add(connection, is_pending=tls is not None or listener.name in self._logins)
+        self._slots.add(connection, is_pending=is_pending)
+        connection.on_authenticated = self._on_authenticated if is_pending else None
         if tls is None:
             connection.complete_handshake()
         else:
@@ -375,31 +374,63 @@ class SocketServer:
         if listening_socket.fileno() >= 0:
             self._loop.add_reader(listening_socket, self._accept, listening_socket, listener)
 
-    def _find_exceeded_limit(self, host: str, listener_name: str, fd: int) -> str | None:
-        """Return the limit that a new connection would exceed, such as "max.connections=100", or None."""
-        limits = self._limits
-        if len(self._connections) >= limits.max_connections and not self._is_protected_listener(listener_name):
-            return f"max.connections={limits.max_connections}"
-        listener_limit = limits.for_listener(listener_name).max_connections
-        if self._counts_by_listener[listener_name] >= listener_limit:
-            return f"max.connections={listener_limit}"
-        host_limit = self._limits_per_host.get(host, limits.max_connections_per_ip)
-        if self._counts_by_host[host] >= host_limit:
-            return f"max.connections.per.ip={host_limit}"
-        return f"file descriptors={self._first_reserved_fd}" if fd >= self._first_reserved_fd else None
+    def _find_reached_limit(self, listener_name: str, *, counts_pending: bool) -> _ReachedLimit | None:
+        """Return the limit that another connection would exceed, or None."""
 
-    def _find_victim(self, host: str, listener_name: str) -> Connection | None:
-        """Choose the connection that a new one replaces, unless its address has reached its own limit."""
-        limits = self._limits
-        if self._counts_by_host[host] >= self._limits_per_host.get(host, limits.max_connections_per_ip):
-            return None
-        is_full = self._counts_by_listener[listener_name] >= limits.for_listener(listener_name).max_connections
-        inter_broker = self._config.inter_broker_listener_name
-        is_exempt = listener_name != inter_broker and self._is_protected_listener(inter_broker)
-        listeners = (listener_name,) if is_full else tuple(self._resources)
-        victim = self._slots.find_victim(host, listeners, inter_broker if is_exempt else None)
-        self._resource_limits.connections.record_hit(host if victim is None else victim.context.tenant)
-        return victim
+        def is_reached(count: int, maximum: int, listeners: tuple[str, ...]) -> bool:
+            return count >= maximum and (counts_pending or count - self._slots.count_pending(listeners) >= maximum)
+
+        own, everyone, total = (listener_name,), tuple(self._resources), len(self._connections)
+        maximum = self._limits.for_listener(listener_name).max_connections
+        if is_reached(self._counts_by_listener[listener_name], maximum, own):
+            return _ReachedLimit(f"max.connections={maximum}", own)
+        max_fds = self._max_connection_fds
+        if not self._is_protected_listener(listener_name):
+            if is_reached(total, self._limits.max_connections, everyone):
+                return _ReachedLimit(f"max.connections={self._limits.max_connections}", everyone)
+            if self._is_protected_listener(self._config.inter_broker_listener_name):
+                max_fds -= max_fds // 10  # for other brokers, which cannot replace a client if they are anonymous
+        return _ReachedLimit(f"file descriptors={max_fds}", everyone) if is_reached(total, max_fds, everyone) else None
+
+    def _try_add_pending(self, listener: ListenerConfig, host: str) -> bool:
+        """Return whether a new connection may begin to log in. It may have replaced another pending connection."""
+        limit = self._find_reached_limit(listener.name, counts_pending=True)
+        if limit is None or self._slots.count_pending(limit.listeners) < GUARANTEED_PENDING_CONNECTIONS:
+            return True
+        return self._try_replace(self._slots.find_pending_victim(host, limit.listeners), limit, listener, host, host)
+
+    def _try_establish(self, listener: ListenerConfig, host: str, principal: str = ANONYMOUS_PRINCIPAL) -> bool:
+        """Return whether a connection may stay. It may have replaced a connection of a heavier tenant."""
+        limit = self._find_reached_limit(listener.name, counts_pending=False)
+        if limit is None:
+            return True
+        tenant, inter_broker = get_tenant(principal, host), self._config.inter_broker_listener_name
+        is_exempt = listener.name != inter_broker and self._is_protected_listener(inter_broker)
+        victim = self._slots.find_established_victim(
+            tenant,
+            limit.listeners,
+            is_anonymous=principal == ANONYMOUS_PRINCIPAL,
+            exempt_listener=inter_broker if is_exempt else None,
+        )
+        return self._try_replace(victim, limit, listener, host, tenant)
+
+    def _try_replace(
+        self, victim: Connection | None, limit: _ReachedLimit, listener: ListenerConfig, host: str, tenant: str
+    ) -> bool:
+        """Close the victim and return True. Without a victim, record that the new connection is rejected."""
+        self._resource_limits.connections.record_hit(tenant if victim is None else victim.context.tenant)
+        if victim is None:
+            self._record_rejection(listener, host, limit.name)
+            return False
+        victim.close()
+        self._record_rejection(listener, host, limit.name, "closed another tenant's connection to admit one")
+        return True
+
+    def _on_authenticated(self, connection: Connection) -> None:
+        if self._try_establish(connection.listener, connection.client_host, connection.context.principal):
+            self._slots.add(connection)
+        else:
+            connection.close()
 
     def _is_protected_listener(self, listener_name: str) -> bool:
         """Return True if the listener is exempt from the broker-wide max.connections.
@@ -492,6 +523,7 @@ class SocketServer:
         if (on_close := self._close_callbacks.pop(connection.id, None)) is not None:
             self._loop.call_soon(on_close, connection.id)
         self._slots.remove(connection)
+        connection.on_authenticated = None
         self._counts_by_listener[connection.listener.name] -= 1
         host = connection.client_host
         self._counts_by_host[host] -= 1

@@ -27,10 +27,11 @@ MAX_LARGE_REQUESTS = 2
 """How many large requests of one tenant are processed at a time. There is one more slot for the other tenants."""
 
 RESERVED_FDS = 256
-"""Descriptors reserved for checkpoints, snapshots, flushes of rolled segments, listeners and pipes.
+"""Descriptors reserved for HTTP and outgoing connections, logins above the connection limit, and short-lived files.
 
-The reservation is capped at a quarter of the descriptor limit.
+The reservation is capped at half of the descriptor limit.
 """
+MIN_SOCKETS = 8
 MAX_OPEN_SEGMENT_FILES = 20_480
 MIN_OPEN_SEGMENT_FILES = 8 * FILES_PER_SEGMENT
 
@@ -155,19 +156,16 @@ def max_open_segment_files(fd_limit: int) -> int:
     return max(MIN_OPEN_SEGMENT_FILES, min(MAX_OPEN_SEGMENT_FILES, share))
 
 
-def first_reserved_fd(fd_limit: int) -> int:
-    """Return the lowest descriptor number that connections may not use.
-
-    The kernel allocates the lowest free number, so if accept() returns this number or higher, the connection limit has
-    been reached.
+def max_client_sockets(fd_limit: int) -> int:
+    """Return how many descriptors the connections on the Kafka ports may use.
 
     Args:
         fd_limit: The process's file descriptor limit.
 
     Returns:
-        The limit minus the descriptors reserved for segments and other files.
+        The limit minus the descriptors reserved for segments and other uses.
     """
-    return fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 4)
+    return max(MIN_SOCKETS, fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 2))
 
 
 def default_page_cache_bytes() -> int:

@@ -39,7 +39,7 @@ from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import (
     ResourceLimits,
     default_page_cache_bytes,
-    first_reserved_fd,
+    max_client_sockets,
     max_open_segment_files,
 )
 from odradek.broker.runtime.scheduler import Scheduler
@@ -383,7 +383,7 @@ class NetworkComponents:
             self.page_loader,
             rate_quotas=self.quotas.connections,
             resource_limits=runtime.limits,
-            first_reserved_fd=first_reserved_fd(runtime.open_files_limit),
+            max_sockets=max_client_sockets(runtime.open_files_limit),
             tls_acceptor=tls_acceptor,
             sockets=runtime.environment.sockets,
         )

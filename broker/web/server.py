@@ -40,7 +40,7 @@ from odradek.broker.security.acl import (
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import HTTP_LISTENER_NAME
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -320,6 +320,7 @@ class HttpServer:
     ) -> None:
         self.is_loopback = False
         self.connections: Holders[HttpConnection] = Holders(limits.http_connections)
+        self._descriptors = limits.descriptors
         self.response_memory = response_memory
         self.turns = FairSemaphore(ResourceLimit(maximum=1))
         self._rate_quotas = rate_quotas
@@ -378,6 +379,7 @@ class HttpServer:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # out of file descriptors
+                self._descriptors.record_hit(UNKNOWN_TENANT)
                 asyncio.get_running_loop().remove_reader(listener)
                 asyncio.get_running_loop().call_later(ACCEPT_PAUSE_MS / 1000, self._resume_accepting, listener)
                 return

@@ -33,6 +33,7 @@ class Evidence(enum.Enum):
     HIT_AND_USAGE = "the limit takes effect, and the metrics name the tenant as its heaviest user"
     SLOTS = "the tenant holds at least half of the slots; waiting for a slot is not a hit"
     HIT = "the limit takes effect, and the log names the tenant; only for limits that have no usage"
+    UNREACHED = "the limit does not take effect, because other limits stop the tenant first"
 
 
 @dataclass(frozen=True)
@@ -64,17 +65,22 @@ class Attack:
         def is_exhausted() -> bool:
             attacker.check_threads()
             states = {node: deployment.read_limit(node, self.limit) for node in deployment.nodes}
-            assert any(self._is_evident(attacker.name, node, before[node], states[node]) for node in states), states
+            evident = [self._is_evident(attacker.name, node, before[node], states[node]) for node in states]
+            assert all(evident) if self.evidence is Evidence.UNREACHED else any(evident), states
             return True
 
         with deployment.create_tenant(is_stranger=self.is_stranger) as attacker:
             self.load(attacker, before[deployment.leader].maximum)
             eventually(is_exhausted, interval_s=0.25, what=f"{self.limit}, {attacker.name}: {self.evidence.value}")
             yield attacker
+            if self.evidence is Evidence.UNREACHED:
+                is_exhausted()
 
     def _is_evident(self, tenant: str, node: BrokerProcess, before: LimitState, state: LimitState) -> bool:
         if self.evidence is Evidence.SLOTS:
             return 2 * state.used_by_tenant.get(tenant, 0) >= state.maximum
+        if self.evidence is Evidence.UNREACHED:
+            return state.hit_count == before.hit_count
         if state.hit_count == before.hit_count:
             return False
         if self.evidence is Evidence.HIT:

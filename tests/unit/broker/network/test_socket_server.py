@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import struct
 import sys
@@ -14,7 +13,7 @@ import pytest
 
 from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.route import RequestContext
-from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.network.socket_server import LoginPolicy, SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.scheduler import Scheduler
@@ -24,6 +23,9 @@ from tests.support.waiting import wait_until
 
 def listener(name: str = "PLAINTEXT", host: str = "127.0.0.1", port: int = 0, advertised: int = 0) -> ListenerConfig:
     return ListenerConfig(name, "PLAINTEXT", host, port, "broker.example", advertised)
+
+
+SASL = ListenerConfig("SASL", "SASL_PLAINTEXT", "127.0.0.1", 0, "broker.example", 0)
 
 
 def frame(payload: bytes) -> bytes:
@@ -56,6 +58,13 @@ class EchoDispatcher:
         request.finish([frame(b"wait")])
 
 
+class OpenGate:
+    """Admits every frame. The test completes the login."""
+
+    def intercept(self, frame: memoryview, context: RequestContext) -> None:
+        return None
+
+
 class UnusedPageLoader:
     """Fails if called, because these tests send no file regions."""
 
@@ -78,11 +87,11 @@ class ServerHarness:
         self.peers: list[socket.socket] = []
         self.server: SocketServer
         self.now_ms = 0
-        self.first_reserved_fd = sys.maxsize
+        self.max_sockets = sys.maxsize
 
     def open(self, *listener_configs: ListenerConfig, **network: Any) -> tuple[ListenerConfig, ...]:
         bound = self.bind(*listener_configs, **network)
-        self.server.open(self.echo)
+        self.server.open(self.echo, None, {SASL.name: LoginPolicy(lambda context: OpenGate(), 1000)})
         return bound
 
     def bind(self, *listener_configs: ListenerConfig, **network: Any) -> tuple[ListenerConfig, ...]:
@@ -94,7 +103,7 @@ class ServerHarness:
             config.inter_broker_listener_name,
         )
         self.server = SocketServer(
-            config, self.scheduler, UnusedPageLoader(), rate_quotas=self.rates, first_reserved_fd=self.first_reserved_fd
+            config, self.scheduler, UnusedPageLoader(), rate_quotas=self.rates, max_sockets=self.max_sockets
         )
         return self.server.bind()
 
@@ -105,6 +114,15 @@ class ServerHarness:
         self.peers.append(peer)
         await self.loop.sock_connect(peer, (host, bound.port))
         return peer
+
+    async def log_in(self, bound: ListenerConfig, user: str, source: str = "127.0.0.1") -> socket.socket:
+        peer = await self.connect(bound, source=source)
+        assert await self.round_trip(peer, b"login")
+        [*self.server][-1].complete_login(f"User:{user}")
+        return peer
+
+    async def list_open(self, peers: list[socket.socket]) -> list[bool]:
+        return [bool(await self.round_trip(peer, b"hello")) for peer in peers]
 
     async def round_trip(self, peer: socket.socket, payload: bytes) -> bytes:
         """Send a request and return the response, or empty bytes if the connection was rejected."""
@@ -237,12 +255,11 @@ async def test_per_ip_limit_overrides(harness: ServerHarness) -> None:
 
 
 async def test_reserved_file_descriptors_are_not_used_for_connections(harness: ServerHarness) -> None:
-    highest = max(map(int, os.listdir("/proc/self/fd")))
-    harness.first_reserved_fd = highest + 10
+    harness.max_sockets = 10
     (bound,) = harness.open()
     peers = [await harness.connect(bound)]
     assert await harness.round_trip(peers[0], b"first") == frame(b"first")
-    for _ in range(highest + 10):  # the kernel reuses free lower descriptors first
+    for _ in range(harness.max_sockets):
         peers.append(await harness.connect(bound))
         if await harness.round_trip(peers[-1], b"next") != frame(b"next"):
             break
@@ -410,6 +427,43 @@ async def test_new_tenant_replaces_connections_of_the_heaviest_until_they_are_eq
     peers = [await harness.connect(bound, source=f"127.0.0.{host}") for host in "11112221"]
     assert await harness.is_closed(peers[-1])
     assert [index for index, peer in enumerate(peers) if await harness.round_trip(peer, b"hello")] == [0, 1, 4, 5]
+
+
+@pytest.mark.parametrize("limit", ["broker", "listener", "descriptors"])
+async def test_connection_replaces_an_authenticated_one_only_after_its_login(
+    harness: ServerHarness, limit: str
+) -> None:
+    limits = ConnectionLimits(max_connections=4) if limit == "broker" else ConnectionLimits()
+    if limit == "listener":
+        limits = ConnectionLimits(listener_overrides=(("sasl", ListenerLimits(max_connections=4)),))
+    harness.max_sockets = 4 if limit == "descriptors" else sys.maxsize
+    (bound,) = harness.open(SASL, limits=limits)
+    heavy = [await harness.log_in(bound, "heavy") for _ in range(4)]
+    for host in [2] * 30 + list(range(3, 33)):
+        await harness.round_trip(await harness.connect(bound, source=f"127.0.0.{host}"), b"no login")
+    assert all(await harness.list_open(heavy)) and harness.server.connection_count <= 20
+    assert await harness.is_closed(await harness.log_in(bound, "heavy", "127.0.0.40")), "a new address gains nothing"
+    assert all(await harness.list_open(heavy))
+    light = await harness.log_in(bound, "light")
+    assert await harness.list_open([*heavy, light]) == [True, True, True, False, True]
+
+
+async def test_anonymous_client_does_not_replace_an_authenticated_one(harness: ServerHarness) -> None:
+    sasl, plaintext = harness.open(
+        SASL, listener("OPEN"), inter_broker_listener_name="NONE", limits=ConnectionLimits(max_connections=4)
+    )
+    heavy = [await harness.log_in(sasl, "heavy") for _ in range(4)]
+    assert await harness.is_closed(await harness.connect(plaintext, source="127.0.0.2"))
+    assert all(await harness.list_open(heavy))
+
+
+async def test_clients_leave_descriptors_for_the_inter_broker_listener(harness: ServerHarness) -> None:
+    harness.max_sockets = 20
+    sasl, inter_broker = harness.open(SASL, listener("PLAINTEXT"))
+    heavy = [await harness.log_in(sasl, "heavy") for _ in range(20)]
+    before = await harness.list_open(heavy)
+    assert await harness.round_trip(await harness.connect(inter_broker), b"broker")
+    assert await harness.list_open(heavy) == before
 
 
 async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) -> None:

@@ -10,7 +10,7 @@ from odradek._platform import raise_fd_limit
 from odradek.broker.runtime.limits import (
     MAX_OPEN_SEGMENT_FILES,
     RESERVED_FDS,
-    first_reserved_fd,
+    max_client_sockets,
     max_open_segment_files,
 )
 from odradek.broker.runtime.threads import current_thread_predicate
@@ -33,10 +33,10 @@ def test_segments_get_a_share_of_the_descriptors_within_bounds(limit: int, files
     assert max_open_segment_files(limit) == files
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(128, 56), (1024, 1024 - 256 - 256), (1 << 20, (1 << 20) - 20_736)])
+@pytest.mark.parametrize(("limit", "expected"), [(128, 24), (1024, 1024 - 256 - 256), (1 << 20, (1 << 20) - 20_736)])
 def test_descriptors_are_reserved_for_files(limit: int, expected: int) -> None:
-    assert first_reserved_fd(limit) == expected
-    assert limit - expected >= max_open_segment_files(limit) + min(RESERVED_FDS, limit // 4)
+    assert max_client_sockets(limit) == expected
+    assert limit - expected >= max_open_segment_files(limit) + min(RESERVED_FDS, limit // 2)
 
 
 def test_thread_predicate_is_true_only_in_creating_thread() -> None:

@@ -6,10 +6,8 @@ from odradek.broker.runtime.limits import ResourceLimits
 from tests.support.broker import ROOT
 from tests.support.tenant_attacks.registry import Evidence, load_areas
 
-WITHOUT_ATTACK = {
-    "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
-}
 WITHOUT_USAGE = {
+    "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
     "odradek.request.max.elements": "applies to one request",
     "odradek.response.max.bytes": "applies to one response",
 }
@@ -61,9 +59,9 @@ BOUND = re.compile(r"^ *(?!class )(?:self\.)?(\w*)\b.*(?:(?<!Fair)Semaphore\(|\b
 def test_every_limit_has_an_attack_that_checks_the_usage_of_its_tenant():
     attacks = [attack for area in load_areas().values() for attack in area.attacks]
     names = {limit.name for limit in ResourceLimits()}
-    assert names ^ {attack.limit for attack in attacks} == set(WITHOUT_ATTACK)
-    accounted = {attack.limit for attack in attacks if attack.evidence is not Evidence.HIT}
-    assert names - accounted == {*WITHOUT_ATTACK, *WITHOUT_USAGE}
+    assert names == {attack.limit for attack in attacks}
+    accounted = {attack.limit for attack in attacks if attack.evidence not in (Evidence.HIT, Evidence.UNREACHED)}
+    assert names - accounted == set(WITHOUT_USAGE)
 
 
 def test_every_bound_outside_the_table_has_a_reason():
