@@ -349,3 +349,16 @@ def test_sasl_ssl_audits_a_stalled_handshake_and_a_stalled_login(start) -> None:
         for mechanism in ("SSL", "none"):
             eventually(lambda line=f'mechanism={mechanism} reason="timed out"': line in broker.log_text())
         silent.expect_close()
+
+
+def test_only_a_client_with_a_certificate_replaces_a_connection_at_the_limit(tmp_path) -> None:
+    broker = TlsBroker(tmp_path, {"listener.name.requested.max.connections": "3"})
+    broker.start()
+    with ExitStack() as stack:
+        stack.callback(broker.close)
+        clients = [stack.enter_context(broker.connect(listener="REQUESTED")) for _ in range(3)]
+        assert all(client.versions() for client in clients)
+        assert not broker.accepts(None, "REQUESTED") and not broker.accepts(ALICE, "REQUESTED")
+        assert all(client.versions() for client in clients)
+        assert broker.accepts(CA.issue_client("CN=Bob"), "REQUESTED")
+    assert broker.logged_errors() == []

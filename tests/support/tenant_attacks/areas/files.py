@@ -9,7 +9,7 @@ from tests.support.tenant_attacks.deployment import DISCONNECTS, Tenant
 from tests.support.tenant_attacks.neighbour import build_batch
 from tests.support.tenant_attacks.registry import Area, Evidence
 
-MAX_OPEN_FILES = 400
+MAX_OPEN_FILES = 300
 TOPIC_RESOURCE, BROKER_RESOURCE = 2, 4
 SET, DELETE = 0, 1
 
