@@ -369,7 +369,9 @@ class Connection:
                 is_stalled = is_receiving and idle_s > timeout_s
             else:
                 is_overdue = held_s > timeout_s or (
-                    held_s > contended_timeout_s and memory.is_starving_lighter_tenant(self, now - contended_timeout_s)
+                    held_s > contended_timeout_s
+                    and not self._is_frame_kept_after_close()
+                    and memory.is_starving_lighter_tenant(self, now - contended_timeout_s)
                 )
                 if is_receiving:
                     is_stalled = is_overdue or idle_s > contended_timeout_s
@@ -378,6 +380,10 @@ class Connection:
         if is_stalled:
             self.close()
         return is_stalled
+
+    def _is_frame_kept_after_close(self) -> bool:
+        """Return whether a handler would continue to use the large frame, so that closing frees no memory."""
+        return bool(self.pending) and self.pending[-1].survives_disconnect
 
     def stop(self) -> None:
         """Stop processing new requests and close once the pending responses have been sent."""
@@ -759,7 +765,7 @@ class Connection:
         self._transport.close()
         self.send_queue.clear()
         self._resources.response_memory.update(self, 0, self.context.tenant)
-        if not (self.pending and self.pending[-1].survives_disconnect):  # such a handler still uses its frame
+        if not self._is_frame_kept_after_close():
             self._resources.request_memory.release(self)
         self.large_frame = self._large_buffer = None
         self._set_recv_buffer(_EMPTY)

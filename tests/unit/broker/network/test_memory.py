@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.storage.limits import ResourceLimit
 from tests.support.socket_peer import SocketPeer, create_resources
@@ -158,6 +159,25 @@ async def test_trickling_connections_of_the_heaviest_tenant_yield_to_a_lighter_o
     assert close_trickling(peers, TIMEOUT_S / 5) == closed
     await light.exchange()
     assert light.responses == [b"ok"] * any(closed)
+    for peer in server.peers:
+        peer.close()
+
+
+@pytest.mark.parametrize("continues_after_disconnect", [False, True])
+async def test_suspended_handler_yields_to_a_lighter_tenant_only_if_that_frees_memory(continues_after_disconnect):
+    server, released = Server(request_bytes=40 * MIB), asyncio.Event()
+
+    def suspend(frame, context):
+        context.continues_after_disconnect = continues_after_disconnect
+        request = PendingRequest(context)
+        request.handler = released.wait()
+        return request
+
+    server.execute = suspend
+    heavy = await server.send(20 * MIB)
+    await server.send(5 * MIB, missing=4 * MIB, host="light")
+    assert close_trickling([heavy], TIMEOUT_S / 5) == [not continues_after_disconnect]
+    released.set()
     for peer in server.peers:
         peer.close()
 
