@@ -24,6 +24,7 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.errors import StorageFailure
+from odradek.storage.producers.tenants import should_save_tenants
 from odradek.storage.segment.names import (
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
@@ -203,10 +204,11 @@ class CheckpointScheduler:
 
     async def save_producer_tenants(self) -> None:
         """Save the tenants of new producers, except on stalled or full disks."""
+        if not should_save_tenants(self._logs.stats.producer_ids):
+            return
         async for partition in sliced(iter_snapshot(self._partitions)):
             try:
-                if not partition.log.disk.is_blocked:
-                    partition.log.save_producer_tenants()
+                partition.log.save_producer_tenants()
             except StorageFailure as failure:
                 self._partitions.handle_storage_failure(failure)
 

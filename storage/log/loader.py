@@ -56,7 +56,7 @@ from odradek.storage.producers.snapshot import (
     snapshot_path,
     take_snapshot,
 )
-from odradek.storage.producers.tenants import restore_tenants
+from odradek.storage.producers.tenants import load_tenants
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
@@ -302,7 +302,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         is_producer_state_rebuilt=is_producer_state_rebuilt,
     )  # pass 8
     if PRODUCER_TENANTS_FILE in files and not state.producers.is_empty:
-        restore_tenants(state.producers.producers, state.fs.read_file(os.path.join(state.path, PRODUCER_TENANTS_FILE)))
+        load_tenants(state.fs, state.path, state.producers)
     recovery_point = (
         log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
     )  # pass 9

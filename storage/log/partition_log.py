@@ -584,8 +584,14 @@ class PartitionLog:
             StorageFailure: The write failed.
         """
         state = self._state
-        if state.producers.has_unsaved_tenants and not state.is_closed and not state.config.is_cache:
-            state.with_storage_errors("write to", lambda: save_tenants(state.fs, state.path, state.producers))
+        if state.producers.has_unsaved_tenants and not state.is_closed:
+            state.with_storage_errors("write to", self._save_producer_tenants)
+
+    def _save_producer_tenants(self) -> None:
+        state = self._state
+        # On a full disk, the write would use up emergency space or destroy the previous content.
+        if not (state.config.is_cache or self.disk.is_full or self.disk.is_blocked):
+            save_tenants(state.fs, state.path, state.producers)
 
     def admit_producer(self, producer_id: int, tenant: str) -> None:
         """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
@@ -817,7 +823,7 @@ class PartitionLog:
         self.durability.flush()
         active.seal()
         state.producers.map_end_offset = state.offsets.log_end_offset
-        save_tenants(state.fs, state.path, state.producers)
+        self._save_producer_tenants()
         if take_snapshot(state.fs, state.path, state.producers):
             state.fs.sync_dir(state.path)
 

@@ -12,12 +12,16 @@ import logging
 import os.path
 from collections.abc import Iterable, Mapping
 
+from odradek.storage.checkpoints.checkpoint_file import read_bounded
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import DiskFull
-from odradek.storage.producers.state import GUARANTEED_PRODUCERS, ProducerStateEntry, ProducerStateManager
+from odradek.storage.errors import CorruptCheckpoint, DiskFull
+from odradek.storage.limits import ResourceLimit
+from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.names import PRODUCER_TENANTS_FILE
 
 logger = logging.getLogger(__name__)
+
+MAX_FILE_BYTES = 64 * 1024 * 1024
 
 
 def encode_tenants(entries: Iterable[ProducerStateEntry], end_offset: int) -> bytes:
@@ -43,23 +47,37 @@ def restore_tenants(entries: Mapping[int, ProducerStateEntry], data: bytes) -> N
         content = json.loads(data)
         for tenant, sender, producer_ids in content["producers"]:
             for entry in filter(None, map(entries.get, producer_ids)):
-                entry.tenant = tenant
+                entry.tenant = str(tenant)
                 if entry.last_offset < content["end_offset"]:  # otherwise another tenant may have written since
-                    entry.sender = sender
-    except (ValueError, TypeError, KeyError) as error:
+                    entry.sender = str(sender)
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
         logger.warning("ignoring damaged tenants of producers reason=%r", error)
 
 
+def load_tenants(fs: FileSystem, directory: str, manager: ProducerStateManager) -> None:
+    """Apply the file in a partition directory, which must exist, to the loaded producers."""
+    try:
+        data = read_bounded(fs, os.path.join(directory, PRODUCER_TENANTS_FILE), MAX_FILE_BYTES)
+    except CorruptCheckpoint as error:
+        logger.warning("ignoring damaged tenants of producers reason=%r", error)
+    else:
+        restore_tenants(manager.producers, data)
+
+
+def should_save_tenants(limit: ResourceLimit) -> bool:
+    """Return whether over a tenth of the producer id limit is in use. Ordinary brokers never write the files."""
+    return limit.used > limit.maximum // 10
+
+
 def save_tenants(fs: FileSystem, directory: str, manager: ProducerStateManager) -> None:
-    """Write the file if a producer has been added, unless both the partition and the broker have few producers.
+    """Write the file if a producer has been added, unless the broker has few producers.
 
     Args:
         fs: File system.
         directory: The partition directory.
         manager: The producer state.
     """
-    limit = manager.limit
-    if manager.has_unsaved_tenants and (manager.count >= GUARANTEED_PRODUCERS or limit.used > limit.maximum // 10):
+    if manager.has_unsaved_tenants and should_save_tenants(manager.limit):
         data = encode_tenants(manager.producers.values(), manager.map_end_offset)
         path = os.path.join(directory, PRODUCER_TENANTS_FILE)
         try:

@@ -1,5 +1,6 @@
 """The tenants of producers survive restarts and moves."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ def list_tenants(entries):
 @pytest.fixture
 def log(open_log):
     log = open_log()
+    log.state.producers.limit.resize(200)
     for producer_id in range(GUARANTEED_PRODUCERS):
         produce(log, producer_id, "a")
     produce(log, 0, "b", sequence=1)
@@ -37,7 +39,25 @@ def test_sender_is_unknown_if_the_producer_wrote_after_the_save(log, open_log):
     assert list_tenants(open_log(clean=False).active_producers())[:3] == [("a", "b"), ("a", ""), ("a", "a")]
 
 
-@pytest.mark.parametrize("content", [b"", b'{"end_offset":1,"produ', bytes(8), b"[]", b'{"producers":[1]}'])
+def test_full_disk_keeps_the_previous_file(log, open_log):
+    log.save_producer_tenants()
+    produce(log, 100, "c")
+    log.disk.is_full = True
+    log.save_producer_tenants()
+    log.close()
+    assert open_log(clean=True).measure_producers() == {"a": GUARANTEED_PRODUCERS, "": 1}
+
+
+def test_oversized_file_is_not_read(log, open_log):
+    log.close()
+    os.truncate(Path(log.path, "producer-tenants"), 1 << 40)  # sparse, and too large for any memory
+    assert open_log(clean=True).measure_producers() == {"": GUARANTEED_PRODUCERS}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"", b'{"end_offset":1,"produ', bytes(8), b"[]", b'{"producers":[1]}', pytest.param(b"[" * 10**6, id="nested")],
+)
 def test_damaged_file_is_ignored(log, open_log, content):
     log.close()
     Path(log.path, "producer-tenants").write_bytes(content)
@@ -45,7 +65,7 @@ def test_damaged_file_is_ignored(log, open_log, content):
 
 
 @pytest.mark.parametrize(("used", "tenant"), [(0, ""), (11, "a")])
-def test_partition_with_few_producers_is_saved_only_if_the_broker_has_many(open_log, used, tenant):
+def test_tenants_are_saved_only_if_the_broker_has_many_producers(open_log, used, tenant):
     log = open_log()
     log.state.producers.limit.resize(100)
     log.state.producers.limit.add(used, "b")
