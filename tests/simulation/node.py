@@ -40,6 +40,7 @@ class Node:
         disks: One for each log directory. The first holds the metadata log.
         disk_fault_count: The number of faults in progress that make a disk hung, full or failing.
         disk_fault_end_s: When the last of those faults was repaired.
+        has_lost_power: Whether the disks have ever lost their unsynced writes.
         cleaner: The latest cleaner process, which may be dead.
         broker: The latest broker, which may be dead.
         started_ms: The true time at which the latest process was started.
@@ -59,6 +60,7 @@ class Node:
         self.disks = [Disk(path, simulation.kernel, rng, self.now_ms) for path in paths]
         self.disk_fault_count = 0
         self.disk_fault_end_s = -math.inf
+        self.has_lost_power = False
         self.cleaner: SimulatedCleaner | None = None
         self.properties = {
             "node.id": str(node_id),
@@ -90,6 +92,7 @@ class Node:
         """End all processes without informing their peers, and lose or tear unsynced writes."""
         self.simulation.network.down_hosts.add(self.host)
         self.process.kill()
+        self.has_lost_power = True
         for disk in self.disks:
             disk.lose_power()
 

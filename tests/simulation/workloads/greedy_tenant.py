@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import Awaitable, Callable
 
+from odradek.broker.background.checkpoints import PRODUCER_TENANTS_INTERVAL_MS
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.limits import UNKNOWN_TENANT
 from tests.simulation.checks.liveness import SHARD_COUNT, TOPIC
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, TRANSACTION, Client, check_error
+from tests.simulation.faults.processes import Restart
+from tests.simulation.node import Node
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.settings import MIB
@@ -29,6 +33,8 @@ PADDINGS = tuple("\0" * length for length in (30_000, 4_000, 500, 0))
 """Long values fill a limit with few requests, and short ones take the rest. Leading zeros do not change a hash."""
 FIRST_PRODUCER_ID = 1 << 40
 PRODUCERS_PER_STEP = 15
+OFFLOAD_INTERVAL = "odradek.cluster.checkpoint.interval.ms"
+MAX_SAVE_DURATION_S = 5.0
 REJECTIONS = (ErrorCode.POLICY_VIOLATION, ErrorCode.GROUP_MAX_SIZE_REACHED)
 
 
@@ -44,17 +50,21 @@ class GreedyTenantWorkload(Workload):
         return self.name in self.scenario.options.workloads
 
     def draw_properties(self) -> dict[str, object]:
-        return {**LIMITS, "offset.metadata.max.bytes": len(PADDINGS[0])}
+        return {**LIMITS, "offset.metadata.max.bytes": len(PADDINGS[0]), OFFLOAD_INTERVAL: PRODUCER_TENANTS_INTERVAL_MS}
 
     async def set_up(self) -> None:
         self._client = Client(self.simulation, self.name, host=HOST)
         self._numbers = itertools.count()
         self._uncommitted: list[list[tuple[str, int]]] = [[] for _ in range(SHARD_COUNT)]  # group and partition
+        interval_ms = max(PRODUCER_TENANTS_INTERVAL_MS, int(self.scenario.properties[OFFLOAD_INTERVAL]))
+        self._save_delay_s = interval_ms / 1000 + MAX_SAVE_DURATION_S
+        self._saved_ids: set[int] = set()
         await self._client.retry(self._exhaust_limits)
         for key in LIMITS:
             limits = (limit for node in self.simulation.nodes for limit in node.broker._runtime.limits)
             if not any(limit.name == key and limit.hit_count for limit in limits):
                 raise Violation(f"the greedy tenant has not reached {key}")
+        await asyncio.sleep(self._save_delay_s)  # otherwise the first crash could exempt all producer ids
 
     async def run(self) -> None:
         while not self.scenario.is_ending:
@@ -66,8 +76,30 @@ class GreedyTenantWorkload(Workload):
         for node in self.simulation.nodes:
             limits = node.broker._runtime.limits
             for limit in limits.measured:
-                if limit is not limits.producer_ids and (used := limit.used_by_tenant.get(UNKNOWN_TENANT)):
+                if limit is limits.producer_ids:
+                    self._verify_producers(node)
+                elif used := limit.used_by_tenant.get(UNKNOWN_TENANT):
                     raise Violation(f"{node.name} has no tenant for {used} of {limit}")
+
+    def _verify_producers(self, node: Node) -> None:
+        """Only new ids may lose their tenant, unless the file of a single node is lost, which is not fsynced."""
+        if not self.simulation.is_cluster and (node.has_lost_power or node.disk_fault_end_s > -math.inf):
+            return
+        for partition in node.broker._storage.partitions:
+            for entry in partition.log.active_producers():
+                if entry.producer_id in self._saved_ids and entry.tenant != HOST:
+                    raise Violation(f"{node.name} has lost the tenant of {entry} in {partition.tp}")
+
+    def _count_ended_faults(self) -> int:
+        """Graceful restarts do not count, because they must keep the tenants of all producer ids."""
+        counts = self.simulation.timeline.counts
+        return sum(counts[f"fault: {fault.name}"] for fault in self.scenario.faults if fault.name != Restart.name)
+
+    def _mark_saved(self, producer_ids: list[int], ended_fault_count: int) -> None:
+        """Require the ids to keep their tenant, unless there has been a fault since they were sent."""
+        is_fault_active = any(fault.name != Restart.name for fault in self.scenario.active_faults)
+        if not is_fault_active and self._count_ended_faults() == ended_fault_count:
+            self._saved_ids.update(producer_ids)
 
     async def _exhaust_limits(self) -> None:
         """The order matters: members need a new group, a new group needs an offset, and offsets use those groups."""
@@ -133,9 +165,12 @@ class GreedyTenantWorkload(Workload):
     async def _add_producers(self, index: int) -> int:
         """Pipeline the requests, because each may wait for the object store. Return the first error."""
         await self._client.leader((TOPIC, index))  # the requests share its connection
-        requests = []
-        for number in itertools.islice(self._numbers, PRODUCERS_PER_STEP):
-            identity = {"producer_id": FIRST_PRODUCER_ID + number, "producer_epoch": 0, "base_sequence": 0}
+        producer_ids = [FIRST_PRODUCER_ID + number for number in itertools.islice(self._numbers, PRODUCERS_PER_STEP)]
+        requests, ended_fault_count = [], self._count_ended_faults()
+        for producer_id in producer_ids:
+            identity = {"producer_id": producer_id, "producer_epoch": 0, "base_sequence": 0}
             batch = batches.from_values(self.name, timestamp=self.simulation.now_ms(), **identity)
             requests.append(produce(self._client, (TOPIC, index), batch))
-        return next((row.error_code for row in await asyncio.gather(*requests) if row.error_code), 0)
+        rows = await asyncio.gather(*requests)
+        asyncio.get_running_loop().call_later(self._save_delay_s, self._mark_saved, producer_ids, ended_fault_count)
+        return next((row.error_code for row in rows if row.error_code), 0)
