@@ -29,7 +29,8 @@ from tests.simulation.runtime.timeline import Event
 from tests.simulation.simulation import Simulation
 from tests.support.postgres import Postgres
 
-REAL_TIMEOUT_S = 240.0
+REAL_TIMEOUT_S = 600.0
+"""Ends a simulation that hangs. A large scenario needs 30 CPU seconds, and may get a tenth of a core next to other tests."""
 _PRELOADED_PACKAGES = ("background", "cluster", "coordinator", "remote", "server")
 
 

@@ -8,7 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.runner import REAL_TIMEOUT_S
 from tests.support.postgres import find_program
+
+pytestmark = pytest.mark.timeout(REAL_TIMEOUT_S + 120)  # the simulator's own timeout reports where it hangs
 
 CI_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
