@@ -27,6 +27,7 @@ from tests.support.seaweedfs import S3Location, SeaweedFS
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
 TESTED_FILES = ROOT / "build/ci/tested-files"
+FAILURES = ROOT / "build/ci/failures"
 YOUNG_GC_THRESHOLD = 20_000
 FIXTURE_MARKERS = {
     "browser": "browser",
@@ -92,6 +93,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 def pytest_report_header() -> str:
     """Report whether the compiled or pure Python modules are under test."""
     return f"odradek: {_compiled.describe_build()}"
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Record each failure immediately, because pytest reports failures only at the end of a long run."""
+    if report.failed and is_ci() and FAILURES.parent.exists() and "PYTEST_XDIST_WORKER" not in os.environ:
+        with FAILURES.open("a") as file:
+            file.write(f"FAILED {report.nodeid}\n{report.longreprtext}\n")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
