@@ -30,7 +30,7 @@ from tests.simulation.simulation import Simulation
 from tests.support.postgres import Postgres
 
 REAL_TIMEOUT_S = 600.0
-"""Ends a simulation that hangs. A large scenario needs 30 CPU seconds, and may get a tenth of a core next to other tests."""
+"""Ends a simulation that hangs. A large one needs 30 CPU seconds, and may get a tenth of a core in a test run."""
 _PRELOADED_PACKAGES = ("background", "cluster", "coordinator", "remote", "server")
 
 
