@@ -302,7 +302,7 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(-1),
         MEDIUM,
         "Maximum number of producer ids, counted once per partition. One partition may use a quarter. At the limit, "
-        "new producers are rejected, except by partitions that have few. -1 means no limit.",
+        "new producers are rejected. -1 means no limit.",
         CLUSTER_WIDE,
     ),
     broker_key(

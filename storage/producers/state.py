@@ -41,8 +41,8 @@ logger: Final = logging.getLogger(__name__)
 DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
-GUARANTEED_PRODUCERS: Final = 32
-"""A partition accepts this many producers even if other partitions have used up the producer id limit."""
+MIN_LIMITED_PRODUCERS: Final = 32
+"""A partition's own limit applies from this many producers, so most partitions need no accounting of their own."""
 
 _NO_TXNS: Final[dict[int, int]] = {}
 """Shared by the partitions without transactions, and never modified. An emptied dict would keep its table."""
@@ -259,7 +259,7 @@ class ProducerStateManager:
             if producer_id not in self.producers:
                 counts[guard.tenant] = counts.get(guard.tenant, 0) + 1
         self._partition_limit = None
-        if self.count >= GUARANTEED_PRODUCERS:
+        if self.count >= MIN_LIMITED_PRODUCERS:
             self._partition_limit = ResourceLimit(self.limit.name, self.limit.maximum // 4, self.limit.shares)
             for tenant, count in counts.items():
                 self._partition_limit.add(count, tenant)
@@ -278,14 +278,18 @@ class ProducerStateManager:
         if producer_id in self.producers or producer_id in self.verifications:
             return
         limit = self.limit
-        if self.count >= GUARANTEED_PRODUCERS:
-            if self._partition_limit is None or self._partition_limit.maximum != limit.maximum // 4:
-                self.measure()
-            assert self._partition_limit is not None
-            if limit.available(tenant) < 1 or not self._partition_limit.try_acquire(1, tenant):
-                limit.record_hit(tenant)
-                raise TooManyProducers(f"{limit.describe_hit(tenant)} in partition {self.topic_partition}")
+        if limit.available(tenant) < 1 or not self._try_acquire_in_partition(tenant):
+            limit.record_hit(tenant)
+            raise TooManyProducers(f"{limit.describe_hit(tenant)} in partition {self.topic_partition}")
         limit.add(1, tenant)
+
+    def _try_acquire_in_partition(self, tenant: str) -> bool:
+        if self.count < MIN_LIMITED_PRODUCERS:
+            return True
+        if self._partition_limit is None or self._partition_limit.maximum != self.limit.maximum // 4:
+            self.measure()
+        assert self._partition_limit is not None
+        return self._partition_limit.try_acquire(1, tenant)
 
     def _add_entry(self, producer_id: int, tenant: str) -> ProducerStateEntry:
         entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
@@ -302,7 +306,7 @@ class ProducerStateManager:
         transaction verification does too.
         """
         is_scarce = self.limit.is_half_used or self.count >= self.limit.maximum // 8
-        return not is_scarce or self.count < GUARANTEED_PRODUCERS or producer_id in self.verifications
+        return not is_scarce or producer_id in self.verifications
 
     def on_append_failed(self, header: BatchHeader, now_ms: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.

@@ -9,7 +9,6 @@ import pytest
 
 from odradek.broker.tools.cli import groups as groups_command
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from tests.support import batches
 from tests.support.admin import BROKER, alter_configs
 from tests.support.broker import is_reference_run
@@ -91,8 +90,7 @@ def test_state_above_the_limits_is_loaded_and_usable_but_cannot_grow(broker_fact
         assert produce_as(client, 139, sequence=1).base_offset == 40
         assert "odradek.max.producer.ids" in produce_as(client, 140).error_message
         assert write_marker(client, "t", 141, 0) == REJECTED
-        codes = [produce_as(client, 100 + index, partition=1).error_code for index in range(GUARANTEED_PRODUCERS + 1)]
-        assert codes == [0] * GUARANTEED_PRODUCERS + [REJECTED]
+        assert produce_as(client, 100, partition=1).error_code == REJECTED
 
 
 @pytest.mark.slow

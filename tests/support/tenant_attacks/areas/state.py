@@ -102,7 +102,7 @@ def invent_producer_ids(attacker: Tenant, maximum: int) -> None:
         response = client.request("produce", 9, **produce_values(topic, records))
         return all(row.error_code for row in response.responses[0].partition_responses)
 
-    for _ in range(40):  # more than a partition accepts whatever the limit is
+    for _ in range(40):  # enough for the partition's own limit to apply
         produce(TOPIC, 1)
     topic = attacker.create_topic(count)
     fill(lambda size: produce(topic, size), count)

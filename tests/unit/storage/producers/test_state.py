@@ -267,6 +267,16 @@ def test_loaded_producers_leave_each_tenant_a_part_of_the_partition(log):
     log.state.admit(2000, "other")
 
 
+def test_partition_without_producers_does_not_extend_a_share(log):
+    log.state.limit.resize(400)
+    log.state.limit.add(360, "greedy")  # in other partitions
+    with pytest.raises(TooManyProducers):
+        log.state.admit(1, "greedy")
+    log.end_transaction(pid=2)
+    assert (log.state.count, log.state.limit.used) == (0, 360)
+    log.state.admit(3, "other")
+
+
 def test_markers_of_producers_without_records_cannot_exhaust_the_limit(log):
     log.state.limit.resize(400)
     for pid in range(100):

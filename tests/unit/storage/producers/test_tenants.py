@@ -9,8 +9,10 @@ from odradek.protocol.records.batch import parse_header
 from odradek.storage.log.cluster_state import decode_state, encode_state
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
-from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from tests.support.sim.logs import TP, batch
+
+PRODUCER_COUNT = 32
+"""Over a tenth of the limit, so the tenants are saved."""
 
 
 def produce(log, producer_id, tenant, sequence=0):
@@ -26,7 +28,7 @@ def list_tenants(entries):
 def log(open_log):
     log = open_log()
     log.state.producers.limit.resize(200)
-    for producer_id in range(GUARANTEED_PRODUCERS):
+    for producer_id in range(PRODUCER_COUNT):
         produce(log, producer_id, "a")
     produce(log, 0, "b", sequence=1)
     return log
@@ -45,13 +47,13 @@ def test_full_disk_keeps_the_previous_file(log, open_log):
     log.disk.is_full = True
     log.save_producer_tenants()
     log.close()
-    assert open_log(clean=True).measure_producers() == {"a": GUARANTEED_PRODUCERS, "": 1}
+    assert open_log(clean=True).measure_producers() == {"a": PRODUCER_COUNT, "": 1}
 
 
 def test_oversized_file_is_not_read(log, open_log):
     log.close()
     os.truncate(Path(log.path, "producer-tenants"), 1 << 40)  # sparse, and too large for any memory
-    assert open_log(clean=True).measure_producers() == {"": GUARANTEED_PRODUCERS}
+    assert open_log(clean=True).measure_producers() == {"": PRODUCER_COUNT}
 
 
 @pytest.mark.parametrize(
@@ -61,7 +63,7 @@ def test_oversized_file_is_not_read(log, open_log):
 def test_damaged_file_is_ignored(log, open_log, content):
     log.close()
     Path(log.path, "producer-tenants").write_bytes(content)
-    assert open_log(clean=True).measure_producers() == {"": GUARANTEED_PRODUCERS}
+    assert open_log(clean=True).measure_producers() == {"": PRODUCER_COUNT}
 
 
 @pytest.mark.parametrize(("used", "tenant"), [(0, ""), (11, "a")])

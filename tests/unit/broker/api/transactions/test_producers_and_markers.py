@@ -28,7 +28,6 @@ from odradek.protocol.messages.write_txn_markers import (
 )
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import TooManyProducers
-from odradek.storage.producers.state import GUARANTEED_PRODUCERS
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from tests.support.clocks import NOW_MS
 from tests.support.partition_host import OTHER_ID, PartitionHost, request_context
@@ -287,13 +286,13 @@ async def test_only_markers_of_other_brokers_bypass_the_producer_limit(
     hosted: PartitionHost, is_clustered: bool, sender_token: int, is_limited: bool
 ) -> None:
     harness = TransactionsHarness(hosted, is_clustered=is_clustered)
-    hosted.logs.stats.producer_ids.maximum = 1
-    markers = [marker(producer_id=producer_id) for producer_id in range(GUARANTEED_PRODUCERS + 1)]
+    hosted.logs.stats.producer_ids.resize(0)
+    markers = [marker()]
     for each in markers:
         each.topics[0].leader_epochs = [0]
     response = await harness.call(WriteTxnMarkersRequest(markers=markers, sender_token=sender_token), 2)
     codes = [result.topics[0].partitions[0].error_code for result in response.markers]
-    assert codes == [E.NONE] * GUARANTEED_PRODUCERS + [TooManyProducers.error_code if is_limited else E.NONE]
+    assert codes == [TooManyProducers.error_code if is_limited else E.NONE]
 
 
 async def test_listed_follower_reports_no_producers(harness: TransactionsHarness) -> None:
