@@ -71,6 +71,8 @@ Planner = Callable[[MetadataImage, TopicControlContext], ControllerResult[R]]
 
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
+COPIED_RESOURCES_PER_ENTRY = 100
+"""An operation copies the image's mappings of topics and configs. This many of their items count as one entry."""
 _CONFIG_CHARACTERS_PER_ENTRY = 100
 
 SLOT_TIMEOUT_S = 60.0
@@ -442,6 +444,7 @@ class Controller(ABC):
         """Like `_execute`, whose queue is first in, first out. A tenant may have only a few operations in it."""
         with ExitStack() as held:
             if tenant != UNKNOWN_TENANT:
+                size += (len(self.image.topics_by_id) + len(self.image.configs)) // COPIED_RESOURCES_PER_ENTRY
                 slots = self._slots if size <= MAX_INLINE_OPERATION_SIZE else self._large_slots
                 must_wait = not slots.try_acquire(tenant)
                 if must_wait:

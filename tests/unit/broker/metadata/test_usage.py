@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller import base
+from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE, Controller
 from odradek.broker.metadata.controller.configs import ConfigChange, ResourceChange
 from odradek.broker.metadata.controller.partitions import NewPartitions
 from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
@@ -149,3 +150,22 @@ async def test_tenants_survive_a_snapshot_and_a_restart_with_a_lower_limit(node:
     node.limits.metadata.resize(1)
     await (await node.start()).close()
     assert node.limits.metadata.used_by_tenant == expected
+
+
+async def test_small_changes_of_a_large_image_run_one_at_a_time(
+    node: Node, controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each pending change holds a copy of the image's mappings, and copying them would block the event loop."""
+    monkeypatch.setattr(base, "COPIED_RESOURCES_PER_ENTRY", 1)
+    groups = [(GROUP_RESOURCE, f"g{index}") for index in range(MAX_INLINE_OPERATION_SIZE + 10)]
+    changes = tuple(ConfigChange(*entry) for entry in RESET.items())
+    await controller.alter_configs([ResourceChange(group, changes) for group in groups], tenant=ALICE)
+    used_slots = set()
+
+    async def record_used_slots(call: Callable[[], object]) -> object:
+        used_slots.add((node.limits.metadata_changes.used, node.limits.large_metadata_changes.used))
+        return call()
+
+    node.flush = record_used_slots
+    assert not any(await asyncio.gather(*(configure(controller, group, {}, ALICE) for group in groups[:5])))
+    assert used_slots == {(0, 1)}
