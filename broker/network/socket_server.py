@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_ACCEPTS_PER_ITERATION = 64
+MAX_ACCEPT_TIME_AT_LIMIT_MS = 2
+"""Per event loop iteration. At a connection limit, each new connection scans the addresses of all others."""
 REJECTION_LOG_INTERVAL_MS = 1_000
 ACCEPT_PAUSE_MS = 100
 """Back-off after accept() fails, for example because the process is out of file descriptors."""
@@ -235,7 +237,10 @@ class SocketServer:
             )
 
     def _accept(self, listening_socket: socket.socket, listener: ListenerConfig) -> None:
+        deadline_ms, rejected_count = self._scheduler.now_ms() + MAX_ACCEPT_TIME_AT_LIMIT_MS, self._rejected_count
         for _ in range(MAX_ACCEPTS_PER_ITERATION):
+            if self._rejected_count > rejected_count and self._scheduler.now_ms() > deadline_ms:
+                return
             try:
                 client_socket, address = listening_socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import struct
 import sys
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.network.connection import PendingRequest
+from odradek.broker.network.connection_slots import GUARANTEED_PENDING_CONNECTIONS
 from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import LoginPolicy, SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
@@ -473,3 +475,19 @@ async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) 
         harness.peers.append(socket.create_connection(("127.0.0.1", bound.port), None, (f"127.0.0.{host}", 0)))
     await wait_until(lambda: harness.server.connection_count == 21)
     assert [connection.client_host for connection in harness.server].index("127.0.0.2") == 1
+
+
+async def test_slow_replacements_at_the_limit_do_not_share_an_event_loop_iteration(
+    harness: ServerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [bound] = harness.open(SASL, limits=ConnectionLimits(max_connections=1))
+    for _ in range(GUARANTEED_PENDING_CONNECTIONS):
+        assert await harness.round_trip(await harness.connect(bound), b"pending")
+    monkeypatch.setattr(harness.scheduler, "now_ms", itertools.count(step=10).__next__)
+    counts = [harness.server.accepted_count]
+    harness.peers += [socket.create_connection(("127.0.0.1", bound.port), 5, ("127.0.0.2", 0)) for _ in range(4)]
+    async with asyncio.timeout(5):
+        while counts[-1] < counts[0] + 4:
+            await asyncio.sleep(0)
+            counts.append(harness.server.accepted_count)
+    assert max(after - before for before, after in itertools.pairwise(counts)) == 1
