@@ -155,6 +155,7 @@ class FetchApi:
         self.max_bytes = max_bytes
         self.purgatory = Purgatory(asyncio.get_running_loop())
         self.is_stopping = False
+        self._checked_hit_count = self.pinned_files.hit_count
 
     def stop(self) -> None:
         """Complete all delayed fetches and remote lookups, and stop delaying new ones. Called at shutdown."""
@@ -164,8 +165,13 @@ class FetchApi:
             self.remote_reader.timestamps.stop()
 
     def release_pinned_files(self) -> None:
-        """Complete the delayed fetches if too many files are pinned, since they hold regions while they wait."""
-        if self.pinned_files.is_half_used:
+        """Complete the delayed fetches if files are scarce, or have been since the last call.
+
+        A delayed fetch holds regions while it waits, or it may be waiting only because it could not pin a file.
+        """
+        limit = self.pinned_files
+        if limit.is_half_used or limit.hit_count > self._checked_hit_count:
+            self._checked_hit_count = limit.hit_count
             self.purgatory.expire_all()
 
     def may_pin_file(self, context: RequestContext, is_first: bool) -> bool:
@@ -293,7 +299,7 @@ class DelayedFetch(DelayedOperation):
         """Complete the fetch with the available data, including batches that are due although no timer has fired."""
         self._may_wait = False
         self._reader.may_await_storage = False
-        self.try_complete(self.changed | self._reader.scheduled)
+        self.try_complete(self.changed | self._reader.withheld)
 
     def cancel(self) -> None:
         """Leave the purgatory and the session, and release the regions that no response owns."""
@@ -438,8 +444,8 @@ class _FetchReader:
         "leader_ids",
         "may_await_storage",
         "openings",
-        "scheduled",
         "unauthorized_count",
+        "withheld",
     )
 
     def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
@@ -472,7 +478,7 @@ class _FetchReader:
         self._topic_id = b""  # the last id that was resolved, and its name
         self._topic_name = ""
         self.leader_ids: set[int] = set()  # the leaders named in error results
-        self.scheduled: set[CachedPartition] = set()  # the partitions with scheduled delivery
+        self.withheld: set[CachedPartition] = set()  # their records may become readable without a notification
 
     def can_respond(self) -> bool:
         """Return whether the response can be sent without waiting."""
@@ -589,9 +595,9 @@ class _FetchReader:
                 self._min_bytes = 0
                 return
         if log.delivery is not None and not self._may_read_pending(partition):
-            self.scheduled.add(cached)
+            self.withheld.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
-        if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file()):
+        if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
             max_offset = params.fetch_offset  # the client gets these records with a later fetch
         max_bytes = max(0, min(params.max_bytes, self._max_bytes - self._bytes_read))
         offset, min_one_batch = params.fetch_offset, not self._bytes_read
@@ -654,11 +660,13 @@ class _FetchReader:
             self._bytes_read += result.size
         return records.local_offset
 
-    def _may_pin_file(self) -> bool:
+    def _may_pin_file(self, cached: CachedPartition) -> bool:
         if self._api.may_pin_file(self._context, not self._bytes_read):
             return True
         if self._bytes_read:
             self._min_bytes = 0
+        else:
+            self.withheld.add(cached)
         return False
 
     def _handle_error(

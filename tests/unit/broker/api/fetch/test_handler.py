@@ -292,6 +292,18 @@ async def test_a_fetch_without_data_waits_for_an_append(consumer: Consumer) -> N
     assert not partition.waiters
 
 
+async def test_a_fetch_that_could_not_pin_a_file_is_served_once_files_are_free(consumer: Consumer) -> None:
+    partition, pinned_files = consumer.hosted.create("t"), consumer.api.pinned_files
+    partition.append(batch())
+    pinned_files.resize(10)
+    pinned_files.add(10, "greedy")
+    waiting = asyncio.ensure_future(consumer.fetch_partition(("t", 0, 0), max_wait_ms=60_000))
+    await wait_until(lambda: bool(partition.waiters))
+    pinned_files.add(-10, "greedy")
+    consumer.api.release_pinned_files()
+    assert offsets(await asyncio.wait_for(waiting, 5)) == [0]
+
+
 async def test_min_bytes_is_summed_across_partitions(consumer: Consumer) -> None:
     first, second = consumer.hosted.create("a"), consumer.hosted.create("b")
     waiting = asyncio.ensure_future(
