@@ -12,9 +12,8 @@ import logging
 import os.path
 from collections.abc import Iterable, Mapping
 
-from odradek.storage.checkpoints.checkpoint_file import read_bounded
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCheckpoint, DiskFull
+from odradek.storage.errors import DiskFull
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
 from odradek.storage.segment.names import PRODUCER_TENANTS_FILE
@@ -56,12 +55,11 @@ def restore_tenants(entries: Mapping[int, ProducerStateEntry], data: bytes) -> N
 
 def load_tenants(fs: FileSystem, directory: str, manager: ProducerStateManager) -> None:
     """Apply the file in a partition directory, which must exist, to the loaded producers."""
-    try:
-        data = read_bounded(fs, os.path.join(directory, PRODUCER_TENANTS_FILE), MAX_FILE_BYTES)
-    except CorruptCheckpoint as error:
-        logger.warning("ignoring damaged tenants of producers reason=%r", error)
+    path = os.path.join(directory, PRODUCER_TENANTS_FILE)
+    if fs.file_size(path) > MAX_FILE_BYTES:
+        logger.warning("ignoring oversized tenants of producers path=%s", path)
     else:
-        restore_tenants(manager.producers, data)
+        restore_tenants(manager.producers, fs.read_file(path))
 
 
 def should_save_tenants(limit: ResourceLimit) -> bool:
