@@ -303,10 +303,13 @@ class ProducerStateManager:
         """Return whether a marker creates an entry for a producer that has not written to this partition.
 
         No tenant pays for such an entry, and a marker cannot be rejected. The entry only fences late batches, which
-        transaction verification does too.
+        transaction verification does too, and the late markers of a previous coordinator.
         """
-        is_scarce = self.limit.is_half_used or self.count >= self.limit.maximum // 8
-        return not is_scarce or producer_id in self.verifications
+        limit = self.limit
+        is_scarce = limit.is_half_used or self.count >= limit.maximum // 8
+        if not is_scarce or producer_id in self.verifications:
+            return True
+        return self.count < MIN_LIMITED_PRODUCERS and limit.used_by_tenant.get(UNKNOWN_TENANT, 0) < limit.maximum // 10
 
     def on_append_failed(self, header: BatchHeader, now_ms: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
@@ -321,7 +324,7 @@ class ProducerStateManager:
             try:
                 self.admit(producer_id, tenant)
             except TooManyProducers:
-                return  # its later batches are rejected too
+                return  # its later batches are rejected too, unless the tenant's usage falls
             request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False, tenant)
             self.verifications.get_or_create_guard(request, now_ms)
 

@@ -272,9 +272,16 @@ def test_partition_without_producers_does_not_extend_a_share(log):
     log.state.limit.add(360, "greedy")  # in other partitions
     with pytest.raises(TooManyProducers):
         log.state.admit(1, "greedy")
-    log.end_transaction(pid=2)
-    assert (log.state.count, log.state.limit.used) == (0, 360)
-    log.state.admit(3, "other")
+    log.state.admit(2, "other")
+
+
+@pytest.mark.parametrize(("unknown_count", "is_remembered"), [(30, True), (40, False)])
+def test_small_partition_remembers_markers_until_they_hold_a_tenth_of_the_limit(log, unknown_count, is_remembered):
+    log.state.limit.resize(400)
+    log.state.limit.add(300, "greedy")
+    log.state.limit.add(unknown_count, "")
+    log.end_transaction()
+    assert (PID in log.state.producers) == is_remembered
 
 
 def test_markers_of_producers_without_records_cannot_exhaust_the_limit(log):
