@@ -69,7 +69,14 @@ def test_latest_record_per_key_survives_kills_during_compaction(
 ) -> None:
     broker = broker_factory({**PROPERTIES, "log.cleaner.io.max.bytes.per.second": "2000000"})
     newest: dict[bytes, bytes] = {}
-    kills_during_cleaning = 0
+
+    def find_cleaners_or_write() -> list[int]:
+        """Return the cleaner processes. If there is none, fill a segment, so that another cleaning becomes due."""
+        if not (pids := cleaner_pids(broker)):
+            with connect(broker) as writer:
+                write(writer, rng, newest, 15)
+        return pids
+
     with connect(broker) as client:
         client.create_topic(TOPIC, **{"cleanup.policy": "compact", "internal.segment.bytes": "60000"})
     for number in range(ROUNDS):
@@ -77,7 +84,8 @@ def test_latest_record_per_key_survives_kills_during_compaction(
             write(client, rng, newest, 60)
         threading.Event().wait(rng.uniform(0, 0.6))
         cleaners = cleaner_pids(broker)
-        kills_during_cleaning += bool(cleaners)
+        if number % 2 and not cleaners:  # every second kill must interrupt a cleaner process
+            cleaners = eventually(find_cleaners_or_write, timeout_s=DEADLINE_S, what="a cleaner process")
         broker.kill()
         assert all(wait_for_exit(pid, DEADLINE_S) for pid in cleaners)
         if number == ROUNDS - 1:
@@ -85,7 +93,6 @@ def test_latest_record_per_key_survives_kills_during_compaction(
         broker.start()
         with connect(broker) as client:
             assert read_latest_values(client) == newest
-    assert kills_during_cleaning > ROUNDS // 3
     wait_until_cleaned(broker, TOPIC, active_base_offset(broker, TOPIC))
     with connect(broker) as client:
         assert read_latest_values(client) == newest
