@@ -10,6 +10,7 @@ from tests.support.tenant_attacks.neighbour import build_batch
 from tests.support.tenant_attacks.registry import Area, Evidence
 
 MAX_OPEN_FILES = 300
+CONNECTIONS_PER_S = 50
 TOPIC_RESOURCE, BROKER_RESOURCE = 2, 4
 SET, DELETE = 0, 1
 
@@ -73,12 +74,13 @@ def exceed_the_connection_rate(attacker: Tenant, maximum: int) -> None:
     admin = attacker.enter_context(attacker.deployment.create_tenant()).connect()
 
     def alter_rate(operation: int) -> None:
-        config = {"name": "max.connection.creation.rate", "config_operation": operation, "value": "50"}
+        rate = str(CONNECTIONS_PER_S)
+        config = {"name": "max.connection.creation.rate", "config_operation": operation, "value": rate}
         resource = {"resource_type": BROKER_RESOURCE, "resource_name": str(node.node_id), "configs": [config]}
         assert not admin.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code
 
     def connect() -> None:
-        for _ in range(maximum):
+        for _ in range(CONNECTIONS_PER_S + maximum):  # exceeds the rate even if the bursts are a second apart
             attacker.open_socket(node.port).close()
 
     alter_rate(SET)
