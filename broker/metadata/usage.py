@@ -36,7 +36,9 @@ def measure_configs(resource: ConfigResource, values: Mapping[str, str]) -> int:
 
 
 class MetadataBudget:
-    """What a tenant may add in one plan. It does not modify `limit`, so it may be used in an executor.
+    """Checks the growth that one metadata operation plans against its tenant's share of the limit.
+
+    The budget does not modify `limit`, so it may be used in an executor.
 
     Args:
         image: The metadata that the plan is based on.
