@@ -9,7 +9,7 @@ Source: MetadataRecordSerde, ControlRecordUtils, ControlRecordType.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import record_version
@@ -41,6 +41,9 @@ _CONTROL_TYPES: dict[type, int] = {
 _CONTROL_CLASSES: dict[int, type] = {type_id: message for message, type_id in _CONTROL_TYPES.items()}
 _CONTROL_VERSION = 0
 
+CHUNK_BYTES = 1024 * 1024
+"""Keeps a batch below Kafka's maximum KRaft batch size of 8 MiB, including the overhead of each record."""
+
 
 def build_data_batch(
     records: Sequence[object], *, metadata_version: int, base_offset: int, epoch: int, timestamp_ms: int
@@ -56,6 +59,29 @@ def build_data_batch(
     """
     values = [(None, encode_metadata_record(record, record_version(record, metadata_version))) for record in records]
     return build_batch(values, base_offset=base_offset, leader_epoch=epoch, timestamp=timestamp_ms)
+
+
+def encode_in_chunks(records: Iterable[object], metadata_version: int) -> Iterator[list[bytes]]:
+    """Encode metadata records that need not be atomic, and divide them among batches.
+
+    Args:
+        records: The records in replay order.
+        metadata_version: Feature level that selects the record versions.
+
+    Yields:
+        The record values of each batch. They have at most CHUNK_BYTES, unless a single record is larger.
+    """
+    values: list[bytes] = []
+    size_bytes = 0
+    for record in records:
+        value = encode_metadata_record(record, record_version(record, metadata_version))
+        if values and size_bytes + len(value) > CHUNK_BYTES:
+            yield values
+            values, size_bytes = [], 0
+        values.append(value)
+        size_bytes += len(value)
+    if values:
+        yield values
 
 
 def build_control_batch(

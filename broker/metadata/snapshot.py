@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import access_records
@@ -19,7 +18,8 @@ from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import BrokerImage, ConfigResource, MetadataImage, PartitionImage
-from odradek.broker.metadata.serde import build_control_batch, build_data_batch, iter_metadata_batches
+from odradek.broker.metadata.serde import build_control_batch, encode_in_chunks, iter_metadata_batches
+from odradek.protocol.records.builder import build_batch
 from odradek.protocol.stored.cluster import (
     BrokerEndpoint,
     BrokerFeature,
@@ -38,9 +38,6 @@ from odradek.storage.limits import UNKNOWN_TENANT
 SNAPSHOT_SUFFIX = ".checkpoint"
 PART_SUFFIX = ".part"
 BOOTSTRAP_FILE = "bootstrap.checkpoint"
-
-RECORDS_PER_BATCH = 1_000
-"""Keeps a batch far below Kafka's maximum KRaft batch size of 8 MiB."""
 
 _FILE_NAME_PATTERN = re.compile(r"(\d{20})-(\d{10})\.checkpoint")
 
@@ -123,13 +120,10 @@ def encode_snapshot(
             header.append(quorum.voters)
     batches = [build_control_batch(header, base_offset=0, epoch=epoch, timestamp_ms=now_ms)]
     offset = len(header)
-    while chunk := list(islice(records, RECORDS_PER_BATCH)):
-        batches.append(
-            build_data_batch(
-                chunk, metadata_version=metadata_version, base_offset=offset, epoch=epoch, timestamp_ms=now_ms
-            )
-        )
-        offset += len(chunk)
+    for values in encode_in_chunks(records, metadata_version):
+        keyed = [(None, value) for value in values]
+        batches.append(build_batch(keyed, base_offset=offset, leader_epoch=epoch, timestamp=now_ms))
+        offset += len(values)
     batches.append(build_control_batch([SnapshotFooterRecord()], base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
     return b"".join(batches)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import batches, java, tool_host
-from tests.support.admin import describe_configs, set_configs
+from tests.support.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
 from tests.support.batches import Record
 from tests.support.broker import ROOT, BrokerProcess, BrokerSwitcher, KafkaProcess
 from tests.support.consumer_groups import RawConsumerMember
@@ -24,11 +24,14 @@ PROPERTIES = {
     "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "200",
     "log.cleaner.backoff.ms": "100",
+    "log.initial.task.delay.ms": "100",
+    "log.segment.delete.delay.ms": "100",
     "metadata.log.max.record.bytes.between.snapshots": "100",
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",
 }
 OFFSETS = "__consumer_offsets"
+GROUP_RESOURCE = 32
 
 
 def connect(broker: BrokerProcess) -> RawClient:
@@ -110,22 +113,41 @@ def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: Br
 
 
 @pytest.mark.parametrize("source", ["log", "snapshot"])
-def test_kafka_reads_metadata_records_that_have_a_tenant(switch_broker: BrokerSwitcher, source: str) -> None:
+def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwitcher, source: str) -> None:
     tenant, broker = "127.0.0.77", switch_broker(BrokerProcess)
+    groups, key = [f"{index:032000}" for index in range(300)], "consumer.session.timeout.ms"  # over 8 MiB in total
     with RawClient((broker.host, broker.port), source_host=tenant) as client:
-        client.create_topic("t", retention_ms="12345678")
+        client.create_topic("t", retention_ms="1234567890123")
         growth = {"name": "t", "count": 2, "assignments": None}
         assert client.request("create_partitions", 3, topics=[growth], timeout_ms=30_000).results[0].error_code == 0
+        low_limit = [("odradek.max.producer.ids", SET, "100")]  # so that the tenants of few producers are saved
+        assert incremental_alter_configs(client, "", low_limit, resource_type=BROKER).error_code == 0
+        for producer_id in range(12):
+            client.append("t", batches.from_values("v", producer_id=producer_id, producer_epoch=0, base_sequence=0))
+        records = client.fetch_all("t")
+        configs = [{"name": key, "config_operation": SET, "value": "50000"}]
+        for half in (groups[:150], groups[150:]):
+            resources = [{"resource_type": GROUP_RESOURCE, "resource_name": name, "configs": configs} for name in half]
+            response = client.request("incremental_alter_configs", 1, resources=resources, validate_only=False)
+            assert not any(result.error_code for result in response.responses)
     broker.stop()
+    (tenants_file,) = (path for each in broker.log_directories for path in each.glob("t-0/producer-tenants"))
     metadata_dir = broker.log_directories[0] / "__cluster_metadata-0"
     if source == "log":
         for path in sorted(metadata_dir.glob("*.checkpoint"))[1:]:
             path.unlink()
-    assert tenant.encode() in max(metadata_dir.glob("*.log" if source == "log" else "*.checkpoint")).read_bytes()
+    content = max(metadata_dir.glob("*.log" if source == "log" else "*.checkpoint")).read_bytes()
+    assert tenant.encode() in content and groups[-1].encode() in content
 
     with connect(switch_broker(KafkaProcess)) as client:
         client.wait_for_topic("t", 2)
-        assert describe_configs(client, "t", "retention.ms")["retention.ms"][0] == "12345678"
+        assert describe_configs(client, "t", "retention.ms")["retention.ms"][0] == "1234567890123"
+        for group in (groups[0], groups[-1]):
+            assert describe_configs(client, group, key, resource_type=GROUP_RESOURCE)[key][0] == "50000"
+        assert client.fetch_all("t") == records and tenants_file.exists()
+        assert client.append("t", batches.from_values("v", producer_id=0, producer_epoch=0, base_sequence=1)) == 12
+        client.delete_topic("t")
+        eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
 
 
 def test_mirror_maker_config_copies_records_and_group_offsets(

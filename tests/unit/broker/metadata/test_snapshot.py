@@ -1,4 +1,5 @@
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,8 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
+from odradek.broker.metadata.log import MAX_BATCH_BYTES
+from odradek.broker.metadata.serde import iter_metadata_batches
 from odradek.broker.metadata.snapshot import (
     QuorumRecords,
     SnapshotId,
@@ -22,9 +25,13 @@ from odradek.broker.metadata.snapshot import (
 )
 from odradek.broker.security.acl import Acl
 from odradek.broker.security.scram import ScramCredential
+from odradek.broker.tools.tiered.directories import TargetDirs
+from odradek.broker.tools.tiered.restore import write_metadata_log
+from odradek.config.views import BrokerConfig
 from odradek.protocol.records.batch import iter_batches
-from odradek.protocol.stored.cluster import DelegationTokenRecord, FeatureLevelRecord
+from odradek.protocol.stored.cluster import ConfigRecord, DelegationTokenRecord, FeatureLevelRecord
 from odradek.protocol.stored.raft import VotersRecord, VotersVoter
+from odradek.storage.env.posix import PosixFileSystem
 
 A, DIR = bytes([1]) * 16, bytes([9]) * 16
 
@@ -82,6 +89,28 @@ def test_image_round_trips() -> None:
     assert replace(loaded, features_epoch=0) == image
     assert loaded.features_epoch == 76, "must not be below the epoch that clients saw before the snapshot"
     assert quorum == QuorumRecords(1, voters)
+
+
+def image_with_long_group_ids() -> MetadataImage:
+    configs = {(32, f"{index:32000}"): {"consumer.session.timeout.ms": "50000"} for index in range(300)}
+    return replace(populated_image(), configs=configs)
+
+
+def test_batches_of_large_records_fit_kafkas_maximum_size() -> None:
+    image = image_with_long_group_ids()
+    data = encode_image(image)
+    assert max(header.size_bytes for _, header in iter_batches(data)) <= MAX_BATCH_BYTES < len(data)
+    assert decode_snapshot(data, SnapshotId(77, 5), "cluster")[0].configs == image.configs
+
+
+def test_image_with_large_records_can_be_written_as_a_log(tmp_path: Path) -> None:
+    fs, config = PosixFileSystem(), BrokerConfig(node_id=1, log_dirs=(str(tmp_path),), metadata_log_dir=str(tmp_path))
+    directories, image = TargetDirs(fs, config), image_with_long_group_ids()
+    directories.begin("cluster")
+    write_metadata_log(fs, directories.metadata_dir, "cluster", config, list(image_records(image)))
+    (segment,) = tmp_path.glob("*/*.log")
+    records = [record for _, batch in iter_metadata_batches(segment.read_bytes()) for _, record in batch]
+    assert [(32, each.resource_name) for each in records if isinstance(each, ConfigRecord)] == list(image.configs)
 
 
 @pytest.mark.parametrize(("level", "expected"), [(29, None), (30, (DIR,))])
