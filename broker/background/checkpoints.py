@@ -126,7 +126,6 @@ class CheckpointScheduler:
             )
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
         scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
-        scheduler.schedule_periodic("producer-tenants", PRODUCER_TENANTS_INTERVAL_MS, self.save_producer_tenants)
 
     async def flush_and_checkpoint(self, only: LogDir | None = None) -> None:
         """Flush the logs of one or all directories, then checkpoint the recovery points."""

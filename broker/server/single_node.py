@@ -10,6 +10,7 @@ from odradek.broker.api.admin.log_dirs import AlterLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
+from odradek.broker.background.checkpoints import PRODUCER_TENANTS_INTERVAL_MS
 from odradek.broker.background.dir_monitor import LogDirReporter
 from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
@@ -154,6 +155,9 @@ class SingleNodeMode:
     def start_background(self) -> None:
         """See `BrokerMode`."""
         self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, self._create_postponed_logs)
+        self._runtime.scheduler.schedule_periodic(
+            "producer-tenants", PRODUCER_TENANTS_INTERVAL_MS, self.maintenance.checkpoints.save_producer_tenants
+        )
         if self._remote is not None:
             self._remote.start()
 

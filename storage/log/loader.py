@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SUFFIX, move_aside
+from odradek.storage.checkpoints.checkpoint_file import FLUSH_TMP_SUFFIX, TMP_SUFFIX, move_aside, read_bounded
 from odradek.storage.checkpoints.flush_state import FlushedOffset, parse_roll_markers, read_flushed_offset
 from odradek.storage.checkpoints.metadata_files import read_partition_metadata, write_partition_metadata
 from odradek.storage.env.fs import DirEntry, File
@@ -56,7 +56,7 @@ from odradek.storage.producers.snapshot import (
     snapshot_path,
     take_snapshot,
 )
-from odradek.storage.producers.tenants import load_tenants
+from odradek.storage.producers.tenants import MAX_TENANTS_FILE_BYTES, restore_tenants
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
@@ -302,7 +302,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         is_producer_state_rebuilt=is_producer_state_rebuilt,
     )  # pass 8
     if PRODUCER_TENANTS_FILE in files and not state.producers.is_empty:
-        load_tenants(state.fs, state.path, state.producers)
+        _load_producer_tenants(state)
     recovery_point = (
         log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
     )  # pass 9
@@ -656,6 +656,15 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
         quarantine_segments_after(state, -1)  # the checkpoint may be what is wrong
     truncate_fully(state, log_start_offset)
     return log_start_offset
+
+
+def _load_producer_tenants(state: LogState) -> None:
+    try:
+        data = read_bounded(state.fs, os.path.join(state.path, PRODUCER_TENANTS_FILE), MAX_TENANTS_FILE_BYTES)
+    except CorruptCheckpoint as error:
+        logger.warning("ignoring damaged tenants of producers reason=%r", error)
+    else:
+        restore_tenants(state.producers.producers, data)
 
 
 def _load_producer_state(

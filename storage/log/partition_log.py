@@ -47,7 +47,7 @@ from odradek.storage.log.truncation import LogHistory, advance_log_start, trunca
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
-from odradek.storage.producers.tenants import encode_tenants, restore_tenants, save_tenants
+from odradek.storage.producers.tenants import save_tenants
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.local_log import LogOffsets
@@ -787,7 +787,9 @@ class PartitionLog:
         self._state.remote = previous.remote
         self._state.inherit_delivery_state(previous._state)
         producers = self._state.producers
-        restore_tenants(producers.producers, encode_tenants(previous.active_producers(), previous.log_end_offset))
+        for source in previous.active_producers():
+            if (entry := producers.producers.get(source.producer_id)) is not None:
+                entry.tenant, entry.sender = source.tenant, source.sender
         producers.has_unsaved_tenants = True
 
     def flush(self) -> None:

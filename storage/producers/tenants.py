@@ -20,7 +20,7 @@ from odradek.storage.segment.names import PRODUCER_TENANTS_FILE
 
 logger = logging.getLogger(__name__)
 
-MAX_FILE_BYTES = 64 * 1024 * 1024
+MAX_TENANTS_FILE_BYTES = 64 * 1024 * 1024
 
 
 def encode_tenants(entries: Iterable[ProducerStateEntry], end_offset: int) -> bytes:
@@ -51,15 +51,6 @@ def restore_tenants(entries: Mapping[int, ProducerStateEntry], data: bytes) -> N
                     entry.sender = str(sender)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         logger.warning("ignoring damaged tenants of producers reason=%r", error)
-
-
-def load_tenants(fs: FileSystem, directory: str, manager: ProducerStateManager) -> None:
-    """Apply the file in a partition directory, which must exist, to the loaded producers."""
-    path = os.path.join(directory, PRODUCER_TENANTS_FILE)
-    if fs.file_size(path) > MAX_FILE_BYTES:
-        logger.warning("ignoring oversized tenants of producers path=%s", path)
-    else:
-        restore_tenants(manager.producers, fs.read_file(path))
 
 
 def should_save_tenants(limit: ResourceLimit) -> bool:
