@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
+from itertools import chain
 from operator import attrgetter
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
@@ -25,11 +26,13 @@ from odradek.broker.runtime.names import FinalName, is_long_name, looks_shortene
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
-from odradek.broker.web.console.model import TopicRow
+from odradek.broker.web.console.model import GroupDetail, TopicRow
 from odradek.broker.web.console.readers.diagnosis import read_issues
 from odradek.broker.web.console.readers.groups import (
     find_long_group_id,
+    merge_group_ranges,
     read_group,
+    read_group_range,
     read_groups,
     read_record_timestamps,
 )
@@ -37,6 +40,7 @@ from odradek.broker.web.console.readers.request_errors import read_request_error
 from odradek.broker.web.console.readers.resources import (
     read_hosted_topics,
     read_inventory,
+    read_partition_range,
     read_topic,
     read_topic_range,
 )
@@ -53,10 +57,12 @@ READERS: dict[str, Reader[Any]] = {
     for reader in (
         find_long_group_id,
         read_group,
+        read_group_range,
         read_groups,
         read_hosted_topics,
         read_inventory,  # only earlier releases call it
         read_issues,
+        read_partition_range,
         read_record_timestamps,
         read_request_errors,
         read_retention,
@@ -139,36 +145,69 @@ async def read_from_peers(page: PageContext, reader: Reader[T], *args: object) -
     return results, [node_id for node_id in peer_ids if node_id not in results]
 
 
-async def read_peer_topics(page: PageContext, peer_ids: Iterable[int]) -> dict[int, list[TopicRow]]:
-    """Fetch the topics of other brokers, in replies of bounded size.
+async def _read_ranges(
+    page: PageContext,
+    node_id: int,
+    reader: Reader[tuple[T, str]],
+    fallback: Reader[T],
+    *args: object,
+    timeout_s: float | None = None,
+) -> list[T]:
+    """Fetch a long list from another broker, in replies of bounded size.
+
+    Args:
+        page: The request, whose response memory counts the rows.
+        node_id: The other broker.
+        reader: Takes `args` and the key after which a range begins. Returns the range and the next key, which is empty
+            after the last range.
+        fallback: Takes `args` and returns the whole list. Earlier releases have only this reader.
+        *args: The arguments of both readers.
+        timeout_s: The time limit for each range.
+    """
+    ranges: list[T] = []
+    after = ""
+    while after or not ranges:
+        async with timeout(timeout_s):
+            try:
+                received, after = await _call(page, node_id, reader, *args, after)
+            except HttpError:
+                if ranges:
+                    raise
+                received = await _call(page, node_id, fallback, *args)
+        page.reserve_memory(received)
+        ranges.append(received)
+    return ranges
+
+
+async def read_peer_ranges(
+    page: PageContext, peer_ids: Iterable[int], reader: Reader[tuple[T, str]], fallback: Reader[T], *args: object
+) -> dict[int, list[T]]:
+    """Fetch a long list from each of several brokers. See `_read_ranges` for the arguments.
 
     Returns:
-        The rows by node id, without the brokers that did not send all of them or whose rows exceed the response memory.
+        The ranges by node id, without the brokers that did not send all of them or exceed the response memory.
     """
-    results: dict[int, list[TopicRow]] = {}
-
-    async def read_range(node_id: int, after: str) -> tuple[list[TopicRow], str]:
-        try:
-            return await _call(page, node_id, read_topic_range, after)
-        except HttpError:
-            if after:
-                raise
-            return await _call(page, node_id, read_hosted_topics), ""  # earlier releases have only this reader
+    results: dict[int, list[T]] = {}
 
     async def read_peer(node_id: int) -> None:
-        rows: list[TopicRow] = []
-        after = ""
         with suppress(HttpError, TimeoutError):
-            while node_id not in results:
-                async with timeout(TIMEOUT_S):
-                    received, after = await read_range(node_id, after)
-                page.reserve_memory(received)
-                rows += received
-                if not after:
-                    results[node_id] = rows
+            results[node_id] = await _read_ranges(page, node_id, reader, fallback, *args, timeout_s=TIMEOUT_S)
 
     await asyncio.gather(*map(read_peer, peer_ids))
     return results
+
+
+async def read_peer_topics(page: PageContext, peer_ids: Iterable[int]) -> dict[int, list[TopicRow]]:
+    """Return the topics of other brokers by node id, without the brokers that `read_peer_ranges` omits."""
+    results = await read_peer_ranges(page, peer_ids, read_topic_range, read_hosted_topics)
+    return {node_id: list(chain(*ranges)) for node_id, ranges in results.items()}
+
+
+async def read_group_from(page: PageContext, node_id: int) -> GroupDetail | None:
+    """Like `read_from` with `read_group` and the page's group, but in replies of bounded size."""
+    if node_id == page.components.config.node_id:
+        return await read_from(page, node_id, read_group, page.name)
+    return merge_group_ranges(await _read_ranges(page, node_id, read_group_range, read_group, page.name))
 
 
 async def resolve_group(page: PageContext) -> PageContext:
@@ -268,7 +307,8 @@ def decode_reply(reader: Reader[T], reply: bytes) -> T:
         raise HttpError(status, value)
     result: T = _decode(get_type_hints(reader)["return"], value)
     if reply.endswith(_TRUNCATED_MARK):
-        result = truncate_view(result, shorten=lambda name: FinalName(name) if is_long_name(name) else name)
+        # The cache lets the rows that repeat a name share one string.
+        result = truncate_view(result, shorten=cache(lambda name: FinalName(name) if is_long_name(name) else name))
     return result
 
 

@@ -35,17 +35,29 @@ from odradek.broker.web.console.pagination import (
     sorted_range,
     top_groups,
 )
-from odradek.broker.web.console.peers import list_peers, read_from, read_from_all, read_from_peers, read_peer_topics
+from odradek.broker.web.console.peers import (
+    list_peers,
+    read_from,
+    read_from_all,
+    read_from_peers,
+    read_group_from,
+    read_peer_ranges,
+    read_peer_topics,
+)
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
     find_coordinator,
-    read_group,
     read_groups,
     read_record_timestamps,
 )
 from odradek.broker.web.console.readers.health import read_broker_summary
-from odradek.broker.web.console.readers.resources import read_hosted_topics, read_inventory, read_topic
+from odradek.broker.web.console.readers.resources import (
+    read_hosted_topics,
+    read_inventory,
+    read_partition_range,
+    read_topic,
+)
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.rendering import render
 from odradek.broker.web.console.serialization import select_page
@@ -96,14 +108,14 @@ async def show_topics(page: PageContext) -> PageRenderers:
     is_tenant_search = query.search.startswith(TENANT_SEARCH_PREFIX) and broker.visibility is Visibility.EVERYTHING
     image = page.client.image if is_tenant_search else None
 
-    def get_searched_text(row: TopicRow) -> str:
-        """Return the text that must contain the search text. A tenant must match exactly."""
-        if image is None:
-            return row.name
-        return query.search if query.search.removeprefix(TENANT_SEARCH_PREFIX) in image.topic_tenants(row.name) else ""
-
     def result_page() -> ResultPage[TopicRow]:
-        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, get_searched_text)
+        rows = merge_topics(own_rows, *results.values())
+        if image is None:
+            return paginate(rows, query, TOPIC_SORT_KEYS, lambda row: row.name)
+        tenant = query.search.removeprefix(TENANT_SEARCH_PREFIX)
+        matches = [row for row in rows if tenant in image.topic_tenants(row.name)]
+        result = paginate(matches, query._replace(search=""), TOPIC_SORT_KEYS, lambda row: row.name)
+        return result._replace(total=len(rows), query=query._replace(page=result.query.page))
 
     return PageRenderers(
         lambda: render(
@@ -158,16 +170,17 @@ async def show_topic(page: PageContext) -> PageRenderers:
     """Show a topic's totals, settings, consumers and partitions."""
     query = parse_list_query(page.request.query, KEEP_ORDER)
     _check_topic(page)
-    results, missing_brokers = await read_from_all(page, read_topic, page.name)
-    if results[page.components.config.node_id] is None:
+    if (own := await read_from(page, page.components.config.node_id, read_topic, page.name)) is None:
         raise HttpError(NOT_FOUND, "topic not found")
-    own, *peers = parts = [part for part in results.values() if part is not None]
+    peer_ids = list_peers(page)
+    results = await read_peer_ranges(page, peer_ids, read_partition_range, read_topic, page.name)
+    missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
+    parts = [own, *(ranges[0] for ranges in results.values() if ranges[0] is not None)]
     broker, settings = read_broker_summary(page.components, page.user), await _read_settings(page)
 
     def build_detail() -> TopicDetail:
-        led: dict[int, PartitionRow] = {
-            row.partition: row for peer in peers for row in peer.partitions if not row.is_elsewhere
-        }
+        ranges = filter(None, chain(*results.values()))
+        led = {row.partition: row for each in ranges for row in each.partitions if not row.is_elsewhere}
         return TopicDetail(
             broker=broker,
             name=page.name,
@@ -256,7 +269,7 @@ async def show_group(page: PageContext) -> PageRenderers:
     """Show a group's lag, members and offsets, as its coordinator reports them."""
     query, detail = parse_list_query(page.request.query, KEEP_ORDER), None
     if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
-        detail = await read_from(page, find_coordinator(page.components, page.name), read_group, page.name)
+        detail = await read_group_from(page, find_coordinator(page.components, page.name))
     if detail is None:
         raise HttpError(NOT_FOUND, "group not found")
     offsets = await _add_lag_seconds(page, detail, query)

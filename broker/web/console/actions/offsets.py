@@ -35,8 +35,8 @@ from odradek.broker.web.console.actions.forms import (
 )
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
-from odradek.broker.web.console.peers import read_from
-from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE, read_group
+from odradek.broker.web.console.peers import read_group_from
+from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.protocol.messages.list_offsets import (
     LATEST,
@@ -113,7 +113,7 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
 async def _describe_group(page: PageContext) -> Group:
     node_id = await page.client.find_coordinator(page.name)
     send = partial(page.client.request, node_id=node_id)
-    if (detail := await read_from(page, node_id, read_group, page.name)) is None:
+    if (detail := await read_group_from(page, node_id)) is None:
         raise HttpError("404 Not Found", "group not found")
     is_share = detail.group.group_type == SHARE_GROUP_TYPE
     if is_share:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from heapq import nsmallest
-from itertools import islice
+from itertools import chain, islice
 
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
+from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.fair_budget import select_fairly
@@ -24,6 +26,7 @@ from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_n
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
+from odradek.broker.web.console.pagination import sorted_range
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ProtocolError
@@ -47,6 +50,8 @@ MAX_LIST_BYTES = 10 * 1024 * 1024
 """The size in JSON of one broker's list of groups, which is divided among the tenants."""
 ROW_BYTES = 80
 """The size of a group's row without its id."""
+OFFSETS_PER_REPLY = 5_000
+"""About 9 MiB of JSON at most, if every row has a long topic name and a long client id that needs escaping."""
 MAX_TIMESTAMP_LOOKUPS = 120
 LOOKUP_TIMEOUT_S = 1.0
 SHARE_GROUP_TYPE = "share"
@@ -176,6 +181,51 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
     Raises:
         HttpError: The group coordinator is loading or has moved (503).
     """
+    return await _read_group(components, user, group_id, "", None)
+
+
+async def read_group_range(
+    components: MonitoredComponents, user: HttpUser, group_id: str, after: str
+) -> tuple[GroupDetail | None, str]:
+    """Like `read_group`, with up to OFFSETS_PER_REPLY offsets. The totals and the current lag cover only these.
+
+    Args:
+        components: The broker components to read.
+        user: Offsets, lag and assignments are limited to the topics that this user may describe.
+        group_id: The group to describe.
+        after: The range begins after the offset with this key. An empty string selects the first offsets.
+
+    Returns:
+        The group, and `after` for the next call, or an empty string if no offsets remain.
+    """
+    detail = await _read_group(components, user, group_id, after, OFFSETS_PER_REPLY)
+    if detail is None or len(detail.offsets) < OFFSETS_PER_REPLY:
+        return detail, ""
+    return detail, _offset_key(detail.offsets[-1].topic, detail.offsets[-1].partition)
+
+
+def merge_group_ranges(ranges: Sequence[GroupDetail | None]) -> GroupDetail | None:
+    """Combine the results of `read_group_range`. Return None if the group was deleted between two of them."""
+    if (last := ranges[-1]) is None:
+        return None
+    parts = list(filter(None, ranges))
+    offsets, lag = tuple(chain(*(part.offsets for part in parts))), sum(part.group.lag for part in parts)
+    current = LagSample(last.lag_history[-1].time_ms, lag, sum(part.lag_history[-1].committed for part in parts))
+    return last._replace(
+        group=last.group._replace(partition_count=len(offsets), lag=lag),
+        offsets=offsets,
+        lag_history=(*last.lag_history[:-1], current),
+    )
+
+
+def _offset_key(topic: str, index: int) -> str:
+    """Return a string that sorts like the pair, because a space precedes every character of a topic name."""
+    return f"{topic} {index:010d}"
+
+
+async def _read_group(
+    components: MonitoredComponents, user: HttpUser, group_id: str, after: str, max_count: int | None
+) -> GroupDetail | None:
     coordinators = components.get_coordinators()
     if coordinators is None or not user.is_authorized(GROUP_DESCRIBE, group_id):
         return None
@@ -190,24 +240,18 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
     is_visible = cache(partial(user.is_authorized, TOPIC_DESCRIBE))
     members, owners = await _read_members(group, coordinators.image, is_visible)
     if group.group_type == SHARE_GROUP_TYPE:
-        offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
+        share_offsets = (await _read_share_offsets([group], coordinators, is_visible)).get(group_id, [])
+        first = bisect_right(share_offsets, after, key=lambda row: _offset_key(row.topic, row.partition))
+        offsets = share_offsets[first:][:max_count]
     else:
-        offsets = []
-        async for topic in sliced(sorted(filter(is_visible, committed_offsets))):
-            commits = dict(committed_offsets.get(topic, {}))
-            offsets += await collect(
-                OffsetRow(
-                    topic=topic,
-                    partition=index,
-                    committed_offset=offset,
-                    end_offset=None if lag is None else offset + lag,
-                    lag=lag,
-                    lag_seconds=None if lag is None or lag > 0 else 0.0,
-                    commit_time_ms=commits[index].commit_timestamp_ms,
-                    client_id=owners.get((topic, index)),
-                )
-                for index, offset, lag in sorted(end_offsets.compute_lags(topic, commits))
-            )
+        first_topic = after.partition(" ")[0]
+        names = [name async for name in sliced(list(committed_offsets)) if name >= first_topic and is_visible(name)]
+        topics = await components.executors.run_io(HTTP_EXECUTOR, partial(sorted_range, names, str, 0, len(names)))
+        rows = chain.from_iterable(
+            _iterate_offsets(topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
+            for topic in topics
+        )
+        offsets = await collect(islice(rows, max_count))
     totals = _build_group_row(group, [row.lag for row in offsets])
     current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
     return GroupDetail(
@@ -224,6 +268,29 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
             for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_REBALANCES:])
         ),
     )
+
+
+def _iterate_offsets(
+    topic: str,
+    commits: Mapping[int, CommittedOffset],
+    after: str,
+    end_offsets: EndOffsets,
+    owners: Mapping[tuple[str, int], str],
+) -> Iterator[OffsetRow]:
+    """Yield the rows of a topic whose keys follow `after`. Lags are computed on demand, so the caller can yield."""
+    indexes = sorted(commits)
+    for index in indexes[bisect_right(indexes, after, key=partial(_offset_key, topic)) :]:
+        ((_, offset, lag),) = end_offsets.compute_lags(topic, {index: commits[index]})
+        yield OffsetRow(
+            topic=topic,
+            partition=index,
+            committed_offset=offset,
+            end_offset=None if lag is None else offset + lag,
+            lag=lag,
+            lag_seconds=None if lag is None or lag > 0 else 0.0,
+            commit_time_ms=commits[index].commit_timestamp_ms,
+            client_id=owners.get((topic, index)),
+        )
 
 
 async def read_record_timestamps(

@@ -8,6 +8,7 @@ a batch was due until it was released.
 from __future__ import annotations
 
 import os.path
+import sys
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
@@ -33,6 +34,8 @@ from odradek.broker.web.server import HttpUser
 
 TOPICS_PER_REPLY = 10_000
 """About 5 MiB of JSON at most."""
+PARTITIONS_PER_REPLY = 5_000
+"""About 2 MiB of JSON at most. The first reply also has up to MAX_LIST_BYTES of groups."""
 
 
 class DeliverySummaryBuilder:
@@ -258,22 +261,48 @@ async def read_topic(components: MonitoredComponents, user: HttpUser, name: str)
     Returns:
         None if the topic does not exist, the user may not describe it, or the broker is still starting.
     """
+    return (await _read_topic(components, user, name, 0, sys.maxsize))[0]
+
+
+async def read_partition_range(
+    components: MonitoredComponents, user: HttpUser, name: str, after: str
+) -> tuple[HostedTopic | None, str]:
+    """Like `read_topic`, with up to PARTITIONS_PER_REPLY partitions. Later ranges omit totals and groups.
+
+    Args:
+        components: The broker components to read.
+        user: The user who requests the topic.
+        name: The topic name.
+        after: The range begins after this partition. An empty string selects the first partitions.
+
+    Returns:
+        The topic, and `after` for the next call, or an empty string if no partitions remain.
+    """
+    first = int(after[:10]) + 1 if after.isdecimal() else 0
+    return await _read_topic(components, user, name, first, PARTITIONS_PER_REPLY)
+
+
+async def _read_topic(
+    components: MonitoredComponents, user: HttpUser, name: str, first: int, max_count: int
+) -> tuple[HostedTopic | None, str]:
     coordinators = components.get_coordinators()
     topic = coordinators.image.topics_by_name.get(name) if coordinators is not None else None
-    totals = await _read_topics(
-        components, user, [topic] if topic else [], Counter(), Counter(), DeliverySummaryBuilder()
-    )
-    if topic is None or not totals:
-        return None
+    if topic is None:
+        return None, ""
+    counted = topic._replace(partitions=()) if first else topic
+    if not (totals := await _read_topics(components, user, [counted], Counter(), Counter(), DeliverySummaryBuilder())):
+        return None, ""
     time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
     rows = []
     shows_log_dirs = user.may_describe_cluster()
-    for index, partition_image in enumerate(topic.partitions):
+    end = min(first + max_count, len(topic.partitions))
+    for index in range(first, end):
         await time_slice.maybe_yield()
-        row = _build_partition_row(components, name, index, partition_image)
+        row = _build_partition_row(components, name, index, topic.partitions[index])
         rows.append(row if shows_log_dirs or not row.log_dir else row._replace(log_dir=None))
-    groups, groups_error = await read_groups(components, user, name)
-    return HostedTopic(totals[0], tuple(rows), tuple(groups), groups_error)
+    groups, groups_error = ([], "") if first else await read_groups(components, user, name)
+    after = str(end - 1) if end < len(topic.partitions) else ""
+    return HostedTopic(totals[0], tuple(rows), tuple(groups), groups_error), after
 
 
 def _build_partition_row(

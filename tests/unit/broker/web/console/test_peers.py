@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -14,6 +15,8 @@ import pytest
 from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.share.group import ShareGroup
+from odradek.broker.monitoring.lag.share import SharePartitionLag
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console import pages, peers
 from odradek.broker.web.console.client import ConsoleClient, Throttles
@@ -27,6 +30,7 @@ from odradek.protocol.messages.list_offsets import ListOffsetsRequest
 from odradek.protocol.records.builder import build_batch
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness
+from tests.support.partition_host import broker_image
 
 
 @pytest.fixture
@@ -49,9 +53,11 @@ async def call(harness: StatusHarness, name: str, *args: Any, version: str = "")
     [
         ("read_group", ["g"]),
         ("read_group", ["unknown"]),
+        ("read_group_range", ["g", ""]),
         ("read_groups", [None]),
         ("read_hosted_topics", []),
         ("read_inventory", []),
+        ("read_partition_range", ["t", ""]),
         ("read_record_timestamps", [["t", "t"], [0, 1], [4, 0]]),
         ("read_retention", ["t", 0, 3, 1]),
         ("read_topic", ["t"]),
@@ -148,6 +154,48 @@ async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
     rows = view["rows"] if path == "/topics" else view["inventory"]["topics"]
     assert [row["record_count"] for row in rows] == [10] * 6
     assert path == "/topics" or {row["group_id"] for row in view["inventory"]["groups"]} == {"g", "on the peer"}
+
+
+@pytest.mark.parametrize("path", ["/groups/large", "/groups/share", "/topics/a"])
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replies(
+    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, is_earlier_release: bool
+) -> None:
+    peer, partition_counts = StatusHarness(tmp_path / "peer"), {"a-b": 4, "a": 36, "a.b": 1}
+    for name, count in partition_counts.items():
+        peer.host.create(name, partitions=count).append(build_batch([(None, b"x")] * 10, timestamp=NOW_MS))
+    offsets = {name: dict.fromkeys(reversed(range(count)), 1) for name, count in partition_counts.items()}
+    peer.groups.add(ConsumerGroup("large"), offsets)
+    peer.groups.add(ShareGroup("share"))
+    lags = [SharePartitionLag(name, index, 1, 2) for name, indexes in offsets.items() for index in indexes]
+    monkeypatch.setattr("odradek.broker.monitoring.lag.share.read_share_lag", AsyncMock(return_value={"share": lags}))
+    monkeypatch.setattr(pages, "gather_issues", AsyncMock())
+    monkeypatch.setattr("odradek.broker.web.console.resources._read_settings", AsyncMock(return_value=None))
+    request = HttpRequest(path, "", "application/json")
+    expected = json.loads((await peer.pages.handle(request)).body)
+
+    async def send(frame: bytes, *, principal: str, host: str, node_id: int) -> bytes:
+        if is_earlier_release and b"_range" in frame:
+            return json.dumps(["400 Bad Request", "malformed console request"]).encode()
+        return await serve_read(peer.context, frame.removeprefix(CONSOLE_READ_PREFIX), principal, "127.0.0.1")
+
+    image = peer.host.image()
+    topics = {
+        name: topic._replace(partitions=tuple(each._replace(leader=7) for each in topic.partitions))
+        for name, topic in image.topics_by_name.items()
+    }
+    brokers = {**image.brokers, 7: broker_image(7)}
+    image = replace(image, topics_by_name=topics, brokers=brokers)
+    monkeypatch.setattr(harness.host, "image", lambda: image)
+    monkeypatch.setattr(resources, "_is_led_elsewhere", lambda components, partition: partition.leader == 7)
+    monkeypatch.setattr("odradek.broker.web.console.resources.find_coordinator", lambda *_: 7)
+    monkeypatch.setattr(groups, "OFFSETS_PER_REPLY", 3)
+    monkeypatch.setattr(resources, "PARTITIONS_PER_REPLY", 3)
+    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 100_000 if is_earlier_release else 800)
+    monkeypatch.setattr(peers, "TIMEOUT_S", 60)
+    harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
+    view = json.loads((await harness.pages.handle(request)).body)
+    assert {**view, "broker": None} == {**expected, "broker": None}
 
 
 async def test_list_of_groups_is_bounded_and_divided_among_tenants(
