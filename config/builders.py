@@ -326,6 +326,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.transactional.ids.max.bytes",
         "odradek.open.transactions.max.bytes",
         "odradek.max.producer.ids",
+        "odradek.max.small.segments",
         "odradek.metadata.max.bytes",
         "odradek.coordinator.queued.max.bytes",
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from odradek.storage.limits import ResourceLimit
+from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.types import TopicPartition
 
 
@@ -25,6 +26,7 @@ class StorageStats:
         "rolled_segments",
         "scanned_bytes",
         "scrubbed_bytes",
+        "small_segments",
     )
 
     def __init__(
@@ -39,6 +41,7 @@ class StorageStats:
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
         self.producer_ids = producer_ids or ResourceLimit()
+        self.small_segments = SegmentLimit()
         self.restored_batches = 0
         self.scrubbed_bytes = 0
         self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since

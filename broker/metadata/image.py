@@ -150,6 +150,11 @@ class MetadataImage:
         topic = self.topics_by_name.get(name)
         return set() if topic is None else {topic.tenant, self.config_tenants.get((TOPIC_RESOURCE, name), topic.tenant)}
 
+    def log_tenant(self, name: str) -> str:
+        """Return the tenant that the logs of a topic count towards: that of its configs, or else that of the topic."""
+        topic = self.topics_by_name.get(name)
+        return UNKNOWN_TENANT if topic is None else self.config_tenants.get((TOPIC_RESOURCE, name)) or topic.tenant
+
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.
 

@@ -83,6 +83,7 @@ class ResourceLimits:
         self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape
         self.console_scans = fixed("console.scans", 9)
         self.producer_ids = configured("odradek.max.producer.ids")
+        self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
         self.quota_sensors = fixed("quota.sensors", 40_000)
         self.metadata = configured("odradek.metadata.max.bytes")
@@ -109,6 +110,7 @@ class ResourceLimits:
             self.transactional_ids,
             self.open_transactions,
             self.producer_ids,
+            self.small_segments,
         )
         self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time

@@ -172,6 +172,8 @@ class CoordinatorComponents:
             for partition in iter_snapshot(partitions):
                 for tenant, count in (partition.log.measure_producers() or {UNKNOWN_TENANT: 0}).items():
                     yield runtime.limits.producer_ids, count, tenant
+                if count := partition.log.count_small_segments():
+                    yield runtime.limits.small_segments, count, controller.image.log_tenant(partition.tp.topic)
 
         self.is_usage_known = False  # whether all state has been loaded and measured
         self._usage_meter = UsageMeter(runtime.limits, measure_usage, runtime.clock.monotonic_ns)

@@ -306,6 +306,17 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
+        "odradek.max.small.segments",
+        LONG,
+        100_000,
+        Range(-1),
+        MEDIUM,
+        "Maximum number of sealed segments beyond one per 32 MiB of a partition's data. Four remote segments count as "
+        "one, and one partition may use a tenth. At the limit, segments roll only when they have 32 MiB, which delays "
+        "retention and compaction. -1 means no limit.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "odradek.metadata.max.bytes",
         LONG,
         402_653_184,

@@ -97,6 +97,7 @@ MODULES = (
     "odradek.storage.log.reader",
     "odradek.storage.log.state",
     "odradek.storage.log.validator",
+    "odradek.storage.producers.snapshot",
     "odradek.storage.producers.state",
     "odradek.storage.segment.damage",
     "odradek.storage.segment.indexes",

@@ -12,7 +12,7 @@ from typing import Final
 from odradek.protocol.records.batch import NO_TIMESTAMP
 from odradek.storage.compaction.task import CleanedSegment, CleaningTask
 from odradek.storage.env.fs import Buffer, FileSystem
-from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
+from odradek.storage.segment.indexes import MAX_INDEX_INTERVAL_BYTES, MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.names import (
     CLEANED_SUFFIX,
@@ -127,7 +127,7 @@ class CleanedSegmentBuilder:
     def _update_indexes(self, size: int, last_offset: int, max_timestamp: int) -> None:
         if max_timestamp > self._max_timestamp:
             self._max_timestamp, self._offset_of_max_timestamp = max_timestamp, last_offset
-        if (
+        if self._bytes_since_last_index_entry > MAX_INDEX_INTERVAL_BYTES or (
             self._bytes_since_last_index_entry > self._index_interval_bytes
             and len(self._offset_index) < self._max_offset_index_entries * OFFSET_ENTRY.size
         ):

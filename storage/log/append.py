@@ -8,7 +8,7 @@ A leader append runs these steps in order:
    that timestamp for a client batch, also before any roll. A duplicate is acknowledged regardless of its timestamp.
    The check stays valid until step 7, because no other append can happen in between.
 4. Roll if needed. A roll writes a producer snapshot, which must not include the new batch. As in Kafka, the log
-   rolls even if step 5 then rejects the batch, which is harmless.
+   rolls even if step 5 then rejects the batch, which is harmless. `LogState.admit_roll` can postpone a roll.
 5. Check the producer state. A duplicate returns its original offsets. The batch has not been written yet.
 6. Assign the base offset and leader epoch, which the CRC does not cover.
 7. Write. On failure truncate the file, so that the next append starts on a batch boundary.
@@ -218,14 +218,10 @@ class AppendResult:
         self.batch = batch
 
 
-def should_roll(
-    segment: LogSegment, config: LogConfig, *, size: int, last_offset: int, timestamp: int, now_ms: int
-) -> bool:
-    """Return whether a batch with this size, last offset and max timestamp needs a new segment."""
+def should_roll(segment: LogSegment, config: LogConfig, *, size: int, timestamp: int, now_ms: int) -> bool:
+    """Return whether the config asks for a new segment for a batch with this size and max timestamp."""
     segment_size = segment.log.size
     if segment_size > config.segment_bytes - size or segment.is_index_full:
-        return True
-    if not 0 <= last_offset - segment.base_offset <= MAX_RELATIVE_OFFSET:
         return True
     return (
         segment_size > 0
@@ -508,8 +504,9 @@ class LogAppender:
         segment = state.segments.active
         config, now_ms = state.config, state.clock.now_ms()
         try:
-            if not should_roll(
-                segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms
+            if 0 <= last_offset - segment.base_offset <= MAX_RELATIVE_OFFSET and (
+                not should_roll(segment, config, size=size, timestamp=max_timestamp, now_ms=now_ms)
+                or (not state.admit_roll(now_ms) and segment.try_postpone_roll())
             ):
                 return segment
             return roll(state, max(first_offset, state.offsets.log_end_offset))

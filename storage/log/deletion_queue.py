@@ -18,24 +18,29 @@ from odradek.storage.segment.quarantine import QUARANTINE_DIR
 
 logger = logging.getLogger(__name__)
 
+MAX_DELAYED_FILES = 100_000
+"""Beyond this many files, the earliest are due immediately, so that a long delay cannot exhaust memory."""
+
 
 class FileDeletionQueue:
     """File paths ordered by deletion deadline."""
 
-    __slots__ = ("_pending", "_sequence")
+    __slots__ = ("_file_count", "_pending", "_sequence")
 
     def __init__(self) -> None:
         self._pending: list[tuple[int, int, Sequence[str]]] = []  # heap of (deadline, sequence, paths)
         self._sequence = 0
+        self._file_count = 0
 
     def schedule(self, due_ms: int, paths: Sequence[str]) -> None:
         """Schedule files for deletion at `due_ms` on the monotonic clock."""
         if paths:
             self._sequence += 1
+            self._file_count += len(paths)
             heappush(self._pending, (due_ms, self._sequence, paths))
 
     def pop_due(self, now_ms: int) -> list[str]:
-        """Remove the files whose deadline has passed from the queue.
+        """Remove the files whose deadline has passed from the queue, and those that exceed its capacity.
 
         Args:
             now_ms: Current time on the monotonic clock, in milliseconds.
@@ -44,8 +49,9 @@ class FileDeletionQueue:
             The paths that the caller must unlink, earliest deadline first.
         """
         due: list[str] = []
-        while self._pending and self._pending[0][0] <= now_ms:
+        while self._pending and (self._pending[0][0] <= now_ms or self._file_count - len(due) > MAX_DELAYED_FILES):
             due += heappop(self._pending)[2]
+        self._file_count -= len(due)
         return due
 
     def next_due_ms(self) -> int | None:
@@ -54,7 +60,7 @@ class FileDeletionQueue:
 
     def __len__(self) -> int:
         """Return the number of queued files."""
-        return sum(len(paths) for _, _, paths in self._pending)
+        return self._file_count
 
 
 def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:

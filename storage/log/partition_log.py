@@ -331,6 +331,10 @@ class PartitionLog:
         """The number of segments, including the active one."""
         return len(self._state.segments)
 
+    def count_small_segments(self) -> int:
+        """Return this log's usage of the `SegmentLimit`. Scans the local segments."""
+        return self._state.count_small_segments()
+
     @property
     def first_segment_base_offset(self) -> int:
         """The base offset of the oldest segment, including segments that retention has dropped from the segment list

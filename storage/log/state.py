@@ -29,10 +29,13 @@ from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.names import COORDINATOR_TOPICS
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.segment.segment import LogSegment, LogSegments
+from odradek.storage.segment_limit import REMOTE_SEGMENTS_PER_SEGMENT, SMALL_SEGMENT_BYTES
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
 _INT32_MIN: Final = -(1 << 31)
+SNAPSHOT_PRODUCERS_PER_MS: Final = 100
+"""Limits how often a log with many producers rolls small segments, because each roll encodes a producer snapshot."""
 
 
 class LogState(LocalLog):
@@ -181,6 +184,23 @@ class LogState(LocalLog):
         if self.open_files is not None:
             segment.track_open_files(self.open_files)
         return segment
+
+    def count_small_segments(self) -> int:
+        """Return the number of sealed and remote segments that exceed one per SMALL_SEGMENT_BYTES of their data."""
+        count, size = len(self.segments) - 1, self.segments.size_bytes() - self.segments.active.size
+        if self.remote is not None:
+            count += len(self.remote) // REMOTE_SEGMENTS_PER_SEGMENT
+            size += self.remote.size_bytes
+        return max(count - size // SMALL_SEGMENT_BYTES, 0)
+
+    def admit_roll(self, now_ms: int) -> bool:
+        """Return whether a roll that the topic's config asks for may happen now. See `SegmentLimit`."""
+        active = self.segments.active
+        if not 0 < active.size < SMALL_SEGMENT_BYTES:
+            return True
+        if abs(now_ms - active.created_ms) < len(self.producers.producers) // SNAPSHOT_PRODUCERS_PER_MS:
+            return False
+        return self.stats.small_segments.try_acquire(self.tp.topic, self.count_small_segments())
 
     def forget_roll_markers(self, end_offsets: Collection[int]) -> None:
         """Drop the roll markers whose files have been removed."""

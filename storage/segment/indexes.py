@@ -26,6 +26,8 @@ from odradek.storage.segment.open_files import OpenSegmentHandle
 
 PAGE_ENTRIES: Final = 512  # the binary search ends with one read of at most this many entries
 MAX_BUFFERED_ENTRIES: Final = 32
+MAX_INDEX_INTERVAL_BYTES: Final = 64 * 1024
+"""An offset index is always at least this dense, because the event loop scans from one entry to the next."""
 
 
 OFFSET_ENTRY: Final = Struct(">ii")

@@ -17,7 +17,14 @@ from odradek.protocol.records.batch import (
     TRANSACTIONAL_BIT,
 )
 from odradek.storage.segment.damage import DamagedRange
-from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY, OffsetIndex, TimeIndex
+from odradek.storage.segment.indexes import (
+    MAX_INDEX_INTERVAL_BYTES,
+    MAX_RELATIVE_OFFSET,
+    OFFSET_ENTRY,
+    TIME_ENTRY,
+    OffsetIndex,
+    TimeIndex,
+)
 from odradek.storage.segment.log_file import (
     BatchCallback,
     BatchView,
@@ -45,7 +52,8 @@ class OffsetOverflow(Exception):
 class IndexBuilder:
     """Collects offset and time index entries during a scan and writes them together.
 
-    Entries beyond segment.index.bytes are dropped, which makes lookups slower but still correct.
+    Beyond segment.index.bytes, the offset index gets an entry only every MAX_INDEX_INTERVAL_BYTES, and the time index
+    gets only its final entry. That makes lookups slower but still correct.
 
     Args:
         offset_index: The offset index whose entries `write` replaces.
@@ -97,11 +105,9 @@ class IndexBuilder:
             self._add_entry(position, last_offset)
 
     def _add_entry(self, position: int, last_offset: int) -> None:
-        """Add index entries for a batch unless the index is full."""
-        if len(self._offset_entries) >= self._offset_index.file.max_entries * OFFSET_ENTRY.size:
-            return
-        self.next_entry_position = position + self._interval_bytes
         self._offset_entries += OFFSET_ENTRY.pack(last_offset - self.base_offset, position)
+        is_full = len(self._offset_entries) >= self._offset_index.file.max_entries * OFFSET_ENTRY.size
+        self.next_entry_position = position + (MAX_INDEX_INTERVAL_BYTES if is_full else self._interval_bytes)
         # Keep a slot free for the entry that `write` adds.
         if len(self._time_entries) < (self._time_index.file.max_entries - 1) * TIME_ENTRY.size:
             self._add_time_entry()

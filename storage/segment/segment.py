@@ -29,8 +29,10 @@ from odradek.storage.env.fs import Buffer, File, FileSystem
 from odradek.storage.errors import CorruptIndex, DiskBusy, IndexTooSmall
 from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.indexes import (
+    MAX_INDEX_INTERVAL_BYTES,
     MAX_RELATIVE_OFFSET,
     OFFSET_ENTRY,
+    PAGE_ENTRIES,
     TIME_ENTRY,
     BatchLocation,
     OffsetIndex,
@@ -172,7 +174,7 @@ class LogSegment:
         self._config = config
         self.directory = directory
         self.base_offset = base_offset
-        self.index_interval_bytes = config.index_interval_bytes
+        self.index_interval_bytes = min(config.index_interval_bytes, MAX_INDEX_INTERVAL_BYTES)
         self.created_ms = created_ms
         self.jitter_ms = jitter_ms  # sampled once so that roll decisions are consistent
         self.file_suffix = ""  # set while the files are being deleted or swapped in
@@ -322,6 +324,21 @@ class LogSegment:
         self._update_index_full()
         self.page_cache_position = self.log.size
         self.start_writeback_window()
+
+    def try_postpone_roll(self) -> bool:
+        """Prepare for more appends although a roll is due, by extending the indexes if they are full.
+
+        Returns:
+            False if the log must roll, because an earlier roll failed after it had begun to seal this segment.
+        """
+        offset_file, time_file = self.offset_index.file, self.time_index.file
+        if not (offset_file.writable and time_file.writable):
+            return False
+        if self.is_index_full:
+            for file in (offset_file, time_file):
+                file.make_writable(max(file.max_entries, 2 * file.count + PAGE_ENTRIES) * file.entry_size)
+            self._update_index_full()
+        return True
 
     def start_writeback_window(self) -> None:
         """Make the next background fsync (writeback) due after another `writeback_window_bytes` are appended.

@@ -117,6 +117,21 @@ def test_restarts_give_a_tenant_no_new_share_of_the_producer_ids(broker_factory)
         assert fill(light, [0]) == 9
 
 
+def test_segments_count_towards_the_tenant_of_the_configs_also_after_a_restart(broker_factory):
+    broker = broker_factory({"odradek.max.small.segments": "100"})
+    usage = 'odradek_limit_tenant_used{limit="odradek.max.small.segments",tenant="127.0.0.2"} 10\n'
+    with connect(broker) as creator, connect(broker, "127.0.0.2") as heavy:
+        creator.create_topic("t")
+        alter_configs(heavy, "t", {"segment.ms": "1", "retention.ms": "-1"})
+    for start in (0, 20):
+        with connect(broker) as client:
+            for offset in range(start, start + 20):
+                assert client.produce("t", batches.from_values("v", timestamp=10 * offset)).base_offset == offset
+        assert len(list(broker.data_directory.glob("t-0/*.log"))) == 11
+        broker.restart()
+        eventually(lambda: usage in broker.http_get("/metrics"))
+
+
 def test_group_limit_is_reported_and_deletion_frees_it(broker_factory):
     broker = broker_factory({"odradek.groups.max.bytes": "15000"})
     with connect(broker) as client:

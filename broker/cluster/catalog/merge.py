@@ -9,6 +9,7 @@ coarser.
 - In other runs, sixteen adjacent segments of similar size become one, so each byte is rewritten only a few times.
 
 Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
+A partition that has reached the `SegmentLimit` is merged regardless of its config and timestamps.
 
 Inputs are downloaded and verified. The outputs of many partitions share a pack and one catalog operation.
 """
@@ -26,6 +27,7 @@ from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.slicing import sliced
+from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
@@ -51,6 +53,9 @@ MAX_OVERDUE_SEGMENTS: Final = 20_000
 MAX_BYTES_PER_SECOND: Final = 16 << 20
 MAX_CONCURRENT_DOWNLOADS: Final = 8
 MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
+GUARANTEED_SEGMENTS: Final = 4 * MERGE_FACTOR
+"""Merging by size alone can leave about this many segments, so the `SegmentLimit` applies only above it."""
+UNRESTRICTED_CONFIG: Final = LogConfig(segment_ms=LONG_MAX, retention_ms=-1)
 
 
 class Merge(NamedTuple):
@@ -202,7 +207,12 @@ class SegmentMerger:
     async def _plan(self, owned: OwnedPartition) -> list[Merge]:
         if not self._context.is_leading(owned):
             return []
-        plan = partial(plan_merges, list(owned.remote), owned.partition.log.config, self._overdue_ids, self.damaged_ids)
+        log, segments = owned.partition.log, list(owned.remote)
+        limit = log.stats.small_segments
+        if len(segments) <= GUARANTEED_SEGMENTS or limit.check(log.tp.topic, log.count_small_segments()):
+            plan = partial(plan_merges, segments, log.config, self._overdue_ids, self.damaged_ids)
+        else:
+            plan = partial(plan_merges, segments, UNRESTRICTED_CONFIG, (), self.damaged_ids)
         return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:

@@ -78,7 +78,7 @@ class GreedyTenantWorkload(Workload):
             for limit in limits.measured:
                 if limit is limits.producer_ids:
                     self._verify_producers(node)
-                elif used := limit.used_by_tenant.get(UNKNOWN_TENANT):
+                elif limit is not limits.small_segments and (used := limit.used_by_tenant.get(UNKNOWN_TENANT)):
                     raise Violation(f"{node.name} has no tenant for {used} of {limit}")
 
     def _verify_producers(self, node: Node) -> None:

@@ -167,11 +167,12 @@ class Tenant(ExitStack):
     def open_socket(self, port: int) -> socket.socket:
         return self.enter_context(socket.create_connection(("127.0.0.1", port), DEFAULT_TIMEOUT_S, (self.host, 0)))
 
-    def create_topic(self, partition_count: int, name: str = "") -> str:
+    def create_topic(self, partition_count: int, name: str = "", *, configs: Mapping[str, str] = {}) -> str:
         """Create a topic whose partitions are all on `Deployment.leader`, and return its name."""
         name, node_id = name or self.new_id(), self.deployment.leader.node_id
         assignments = [{"partition_index": index, "broker_ids": [node_id]} for index in range(partition_count)]
         topic = {"name": name, "num_partitions": -1, "replication_factor": -1, "assignments": assignments}
+        topic["configs"] = [{"name": key, "value": value} for key, value in configs.items()]
         with self.connect() as client:
             client.request("create_topics", 7, topics=[topic], timeout_ms=30_000)
             client.wait_for_topic(name, partition_count)

@@ -2,7 +2,7 @@ import pytest
 
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.deletion_queue import FileDeletionQueue, unlink_files
+from odradek.storage.log.deletion_queue import MAX_DELAYED_FILES, FileDeletionQueue, unlink_files
 
 
 def test_due_files_are_returned_in_deadline_order():
@@ -17,6 +17,15 @@ def test_due_files_are_returned_in_deadline_order():
     assert deletions.pop_due(1 << 62) == ["b"]
     assert deletions.pop_due(1 << 62) == []
     assert deletions.next_due_ms() is None
+
+
+def test_earliest_files_are_due_when_the_queue_is_too_long():
+    deletions = FileDeletionQueue()
+    deletions.schedule(300, ["late"] * (MAX_DELAYED_FILES - 1))
+    deletions.schedule(200, ["b"])
+    deletions.schedule(100, ["a"])
+    assert deletions.pop_due(0) == ["a"]
+    assert (deletions.pop_due(0), len(deletions)) == ([], MAX_DELAYED_FILES)
 
 
 def test_empty_path_list_is_not_scheduled():
