@@ -49,10 +49,9 @@ def get_progress(log: PartitionLog) -> tuple[int, int]:
     return 0 if state.remote is None else state.remote.cleaner_offset, watermark
 
 
-def encode_state(log: PartitionLog) -> bytes:
-    """Return the state at the log end offset, without I/O. Takes time proportional to the number of producers."""
-    producers = list(log.state.producers.producers.values())
-    return encode_stored_state(StoredState(log.log_end_offset, *get_progress(log), log.epoch_entries(), producers))
+def capture_state(log: PartitionLog) -> StoredState:
+    """Return a copy of the state at the log end offset, which may be encoded in any thread."""
+    return StoredState(log.log_end_offset, *get_progress(log), log.epoch_entries(), log.state.producers.copy_entries())
 
 
 def encode_stored_state(state: StoredState) -> bytes:
@@ -76,7 +75,7 @@ def encode_stored_state(state: StoredState) -> bytes:
 
 
 def decode_state(data: bytes) -> StoredState:
-    """Verify and decode a result of `encode_state`.
+    """Verify and decode a result of `encode_stored_state`.
 
     Raises:
         CorruptSnapshot: The data is damaged or has an unknown version.

@@ -265,6 +265,22 @@ class ProducerStateManager:
                 self._partition_limit.add(count, tenant)
         return counts
 
+    def copy_entries(self) -> list[ProducerStateEntry]:
+        """Return copies of the entries, which later appends do not change."""
+        copies = []
+        for entry in self.producers.values():
+            copy = ProducerStateEntry(
+                entry.producer_id,
+                entry.producer_epoch,
+                entry.coordinator_epoch,
+                entry.last_timestamp,
+                entry.current_txn_first_offset,
+            )
+            copy.tenant, copy.sender = entry.tenant, entry.sender
+            copy.batches.extend(entry.batches)
+            copies.append(copy)
+        return copies
+
     def admit(self, producer_id: int, tenant: str) -> None:
         """Count a producer if it is new.
 

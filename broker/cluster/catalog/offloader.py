@@ -20,6 +20,7 @@ import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from odradek.broker.cluster.catalog.packs import (
@@ -35,12 +36,13 @@ from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.constants import LONG_MAX
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
-from odradek.storage.log.cluster_state import encode_state, get_progress
+from odradek.storage.log.cluster_state import capture_state, encode_stored_state, get_progress
 from odradek.storage.log.upload import StoredChunk
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 
@@ -49,6 +51,7 @@ logger: Final = logging.getLogger(__name__)
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 COMPACTION_CHECK_INTERVAL_S: Final = 1.0
+MAX_INLINE_PRODUCERS: Final = 1_000
 
 
 class OffloadableWal(Protocol):
@@ -231,7 +234,7 @@ class Offloader:
         async for owned in sliced(subset):
             if _has_changed(owned) and self._is_owned(owned):
                 self._wal.end_entry(owned.partition)
-                captures.append(_capture(owned))
+                captures.append(await _capture(owned, self._context.executors))
         if not captures and sequence <= self._trimmed_sequence:
             return True
         for capture in captures:
@@ -305,15 +308,20 @@ def _delays_cleaner(owned: OwnedPartition) -> bool:
     return has_deadline and not log.is_closed and owned.offloaded_offset < log.state.segments.active.base_offset
 
 
-def _capture(owned: OwnedPartition) -> _Capture:
+async def _capture(owned: OwnedPartition, executors: Executors) -> _Capture:
+    """Capture a partition without yielding, and then encode its state."""
     log = owned.partition.log
     log.state.ensure_open()
+    state, epoch, start_offset = capture_state(log), log.latest_epoch, owned.offloaded_offset
+    planned = plan_segments(owned.id, log, start_offset, state.end_offset)
+    encode = partial(encode_stored_state, state)
+    data = encode() if len(state.producers) <= MAX_INLINE_PRODUCERS else await executors.run_cpu(encode)
     return _Capture(
         owned=owned,
-        start_offset=owned.offloaded_offset,
-        progress=get_progress(log),
-        state=OffloadedState(owned.id, log.latest_epoch, log.log_end_offset, encode_state(log)),
-        planned=plan_segments(owned.id, log, owned.offloaded_offset, log.log_end_offset),
+        start_offset=start_offset,
+        progress=(state.cleaner_offset, state.delivery_watermark),
+        state=OffloadedState(owned.id, epoch, state.end_offset, data),
+        planned=planned,
     )
 
 

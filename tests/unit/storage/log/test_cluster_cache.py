@@ -12,7 +12,13 @@ from odradek.config.views import LogConfig, build_log_config
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import CorruptSnapshot, InvalidTimestamp, OffsetInRemoteTier
 from odradek.storage.log import retention
-from odradek.storage.log.cluster_state import decode_state, encode_state, get_progress, restore_state
+from odradek.storage.log.cluster_state import (
+    capture_state,
+    decode_state,
+    encode_stored_state,
+    get_progress,
+    restore_state,
+)
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
@@ -28,7 +34,7 @@ def restore(fs, clock, rng, tmp_path):
     def restore_(source: PartitionLog) -> PartitionLog:
         log = PartitionLog.open(fs, clock, rng, str(tmp_path / "t-1"), TP, source.config)
         remote = RemoteLog([remote_segment(0, source.log_end_offset, source.state.segments.active.largest_timestamp)])
-        restore_state(log, decode_state(encode_state(source)), remote, 0)
+        restore_state(log, decode_state(encode_stored_state(capture_state(source))), remote, 0)
         return log
 
     return restore_
@@ -106,7 +112,7 @@ def test_unreleased_records_in_the_remote_tier_hold_the_delivery_watermark(open_
 def test_any_damage_to_the_state_is_detected(open_log):
     log = open_log(is_cache=True)
     append(log, producer_id=1, producer_epoch=0, base_sequence=0)
-    data = encode_state(log)
+    data = encode_stored_state(capture_state(log))
     for index in range(len(data)):
         for damaged in (data[:index], data[:index] + bytes([data[index] ^ 1]) + data[index + 1 :]):
             with pytest.raises(CorruptSnapshot):

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.records.batch import parse_header
-from odradek.storage.log.cluster_state import decode_state, encode_state
+from odradek.storage.log.cluster_state import capture_state, decode_state, encode_stored_state
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
-from tests.support.sim.logs import TP, batch
+from tests.support.sim.logs import TP, append, batch
 
 PRODUCER_COUNT = 32
 """Over a tenth of the limit, so the tenants are saved."""
@@ -77,7 +77,9 @@ def test_tenants_are_saved_only_if_the_broker_has_many_producers(open_log, used,
 
 
 def test_offloaded_state_has_the_tenants(log):
-    assert list_tenants(decode_state(encode_state(log)).producers) == list_tenants(log.active_producers())
+    assert list_tenants(decode_state(encode_stored_state(capture_state(log))).producers) == list_tenants(
+        log.active_producers()
+    )
 
 
 def test_log_directory_move_keeps_the_tenants(log, fs, clock, rng, tmp_path):
@@ -86,3 +88,12 @@ def test_log_directory_move_keeps_the_tenants(log, fs, clock, rng, tmp_path):
     future.inherit_from(log)
     assert future.measure_producers() == {"a": 1}
     future.close()
+
+
+def test_a_captured_state_does_not_change_with_later_appends(open_log):
+    log = open_log()
+    append(log, producer_id=1, producer_epoch=0, base_sequence=0)
+    state = capture_state(log)
+    data = encode_stored_state(state)
+    append(log, producer_id=1, producer_epoch=1, base_sequence=0)
+    assert encode_stored_state(state) == data != encode_stored_state(capture_state(log))
