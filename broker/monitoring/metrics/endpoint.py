@@ -11,6 +11,7 @@ compressing the response happen in an executor.
 from __future__ import annotations
 
 import asyncio
+import io
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
@@ -27,8 +28,6 @@ from odradek.storage.limits import ResourceLimit
 if TYPE_CHECKING:
     from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat
 
-CHUNKS_PER_BLOCK = 8
-"""Number of rendered text chunks that are joined into one block of UTF-8 bytes, typically tens of KiB."""
 GZIP_LEVEL = 1
 """Level 1 compresses about tenfold; higher levels gain little."""
 GZIP_WINDOW_BITS = 31
@@ -110,35 +109,29 @@ class MetricsEndpoint:
                 is_openmetrics=exposition_format.is_openmetrics,
                 size_limit=self._size_limit,
             )
-            blocks = await self._encode_in_time_slices(chunks)
-            blocks.append(await self._run_in_executor(exposition_format.render_process_metrics))
-            body = await self._run_in_executor(lambda: gzip_compress(blocks) if is_gzip else b"".join(blocks))
+            with io.BytesIO() as buffer:  # unlike joining a list, `getvalue` does not copy the response
+                await self._write_in_time_slices(chunks, buffer)
+                buffer.write(await self._run_in_executor(exposition_format.render_process_metrics))
+                text = buffer.getvalue()
+            body = await self._run_in_executor(lambda: gzip_compress(text)) if is_gzip else text
         self._stats.duration_seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
         return ScrapeResult(exposition_format.content_type, body, is_gzip)
 
-    async def _encode_in_time_slices(self, chunks: Iterator[str]) -> list[bytes]:
-        blocks: list[bytes] = []
-        buffered_chunks: list[str] = []
+    async def _write_in_time_slices(self, chunks: Iterator[str], buffer: io.BytesIO) -> None:
         clock = self._monotonic_ns
         longest_time_slice_ns = 0
         resumed_ns = clock()
         for chunk in chunks:
-            if chunk:
-                buffered_chunks.append(chunk)
-            if len(buffered_chunks) == CHUNKS_PER_BLOCK:
-                blocks.append("".join(buffered_chunks).encode(errors="replace"))
-                buffered_chunks.clear()
+            buffer.write(chunk.encode(errors="replace"))
             elapsed_ns = clock() - resumed_ns
             if elapsed_ns >= SCAN_SLICE_NS:
                 self._stats.busy_ns += elapsed_ns
                 longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
                 await asyncio.sleep(0)
                 resumed_ns = clock()
-        blocks.append("".join(buffered_chunks).encode(errors="replace"))
         elapsed_ns = clock() - resumed_ns
         self._stats.busy_ns += elapsed_ns
         self._stats.longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
-        return blocks
 
 
 def _import_negotiate_format() -> Callable[[str], ExpositionFormat]:
@@ -147,10 +140,9 @@ def _import_negotiate_format() -> Callable[[str], ExpositionFormat]:
     return negotiate_format
 
 
-def gzip_compress(blocks: Iterable[bytes]) -> bytes:
-    """Compress the blocks into one gzip stream."""
-    compressor = zlib.compressobj(GZIP_LEVEL, wbits=GZIP_WINDOW_BITS)
-    return b"".join((*map(compressor.compress, blocks), compressor.flush()))
+def gzip_compress(data: bytes) -> bytes:
+    """Compress the data in the gzip format."""
+    return zlib.compress(data, GZIP_LEVEL, wbits=GZIP_WINDOW_BITS)
 
 
 def accepts_gzip(accept_encoding: str) -> bool:

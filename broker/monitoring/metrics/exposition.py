@@ -120,18 +120,18 @@ def _render_table(
         if row is not None:
             labeled_items.append((_format_labels(template, row[0], escape_cache), row[1]))
         if row is None or len(labeled_items) == rows_per_chunk:
-            for metric, lines in columns if labeled_items else ():
-                lines += (added := _render_lines(metric, labeled_items))
-                length += sum(map(len, added))
+            for metric, parts in columns if labeled_items else ():
+                parts.append("".join(_render_lines(metric, labeled_items)))  # a string per line takes more memory
+                length += len(parts[-1])
             if length > max_length:
                 break
             labeled_items.clear()
             yield ""
-    for metric, lines in columns:
+    for metric, parts in columns:
         yield _render_header(metric, is_openmetrics)
-        for start in range(0, len(lines), 10 * LINES_PER_CHUNK):
-            yield "".join(lines[start : start + 10 * LINES_PER_CHUNK])
-        lines.clear()
+        for start in range(0, len(parts), 10):
+            yield "".join(parts[start : start + 10])
+        parts.clear()
     return length
 
 

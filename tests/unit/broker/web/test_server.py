@@ -125,7 +125,7 @@ class HttpHarness:
         exposition_format = negotiate_format(accept)
         is_gzip = accepts_gzip(accept_encoding)
         body = exposition_format.encode(self.registry)
-        return exposition_format.content_type, gzip_compress([body]) if is_gzip else body, is_gzip
+        return exposition_format.content_type, gzip_compress(body) if is_gzip else body, is_gzip
 
     async def echo(self, request: HttpRequest) -> HttpResponse:
         return text_response(f"{request.path_arguments} {request.query}")

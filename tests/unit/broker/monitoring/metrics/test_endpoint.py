@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import tracemalloc
 from collections.abc import Callable
 from typing import Any
 
@@ -79,6 +80,18 @@ async def test_long_scrape_yields_to_event_loop() -> None:
     assert harness.stats.longest_time_slice_ns <= 2 * SCAN_SLICE_NS
     assert harness.stats.busy_ns == 1_000 * harness.step_ns
     assert sum(harness.stats.duration_seconds.counts) == 1
+
+
+async def test_scrape_does_not_hold_two_copies_of_its_response() -> None:
+    harness = EndpointHarness(*[MetricSource((BYTES_IN,), lambda: harness.samples(2_000))] * 10)
+    await harness.endpoint.scrape("")  # imports the library
+    tracemalloc.start()
+    try:
+        _, body, _ = await harness.endpoint.scrape("")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1.7 * len(body)
 
 
 async def test_concurrent_scrapes_share_result() -> None:
