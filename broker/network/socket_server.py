@@ -486,13 +486,21 @@ class SocketServer:
     def _divide_pinned_files(self) -> None:
         """While files are scarce, charge them to the tenants. If none is left for others, disconnect the heaviest.
 
-        A file begins to count when the log closes it, at which time its readers are unknown.
+        A file begins to count when the log closes it, at which time its readers are unknown. A disconnected tenant
+        stays charged until the next call. Otherwise the metrics would never name it, and it could take all files again.
         """
         limit = self._resource_limits.pinned_files
         files: dict[str, set[int]] = {}
         for connection in self if limit.is_half_used else ():
             files.setdefault(connection.context.tenant, set()).update(connection.send_queue.list_files())
         tenants = sorted(files, key=lambda tenant: len(files[tenant]), reverse=True)
+        for tenant, count in tuple(limit.used_by_tenant.items()):
+            limit.add(-count, tenant)
+            limit.add(count, UNKNOWN_TENANT)
+        for tenant in tenants:
+            count = min(len(files[tenant]), limit.used_by_tenant.get(UNKNOWN_TENANT, 0))
+            limit.add(-count, UNKNOWN_TENANT)
+            limit.add(count, tenant)
         if len(tenants) > 1 and limit.used >= limit.maximum:
             for connection in tuple(self):
                 if (
@@ -502,13 +510,6 @@ class SocketServer:
                 ):
                     limit.record_hit(tenants[0])
                     connection.close()
-        for tenant, count in tuple(limit.used_by_tenant.items()):
-            limit.add(-count, tenant)
-            limit.add(count, UNKNOWN_TENANT)
-        for tenant in tenants:
-            count = min(len(files[tenant]), limit.used_by_tenant.get(UNKNOWN_TENANT, 0))
-            limit.add(-count, UNKNOWN_TENANT)
-            limit.add(count, tenant)
 
     def _close_idle(self) -> None:
         """Close connections that exceed connections.max.idle.ms, including those whose client has stopped reading."""

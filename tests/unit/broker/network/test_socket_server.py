@@ -8,6 +8,7 @@ import socket
 import struct
 import sys
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,8 +19,11 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import LoginPolicy, SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.segment.region import FileRegion
 from tests.support.waiting import wait_until
 
 
@@ -90,6 +94,7 @@ class ServerHarness:
         self.server: SocketServer
         self.now_ms = 0
         self.max_sockets = sys.maxsize
+        self.limits = ResourceLimits()
 
     def open(self, *listener_configs: ListenerConfig, **network: Any) -> tuple[ListenerConfig, ...]:
         bound = self.bind(*listener_configs, **network)
@@ -105,7 +110,12 @@ class ServerHarness:
             config.inter_broker_listener_name,
         )
         self.server = SocketServer(
-            config, self.scheduler, UnusedPageLoader(), rate_quotas=self.rates, max_sockets=self.max_sockets
+            config,
+            self.scheduler,
+            UnusedPageLoader(),
+            rate_quotas=self.rates,
+            resource_limits=self.limits,
+            max_sockets=self.max_sockets,
         )
         return self.server.bind()
 
@@ -466,6 +476,23 @@ async def test_clients_leave_descriptors_for_the_inter_broker_listener(harness: 
     before = await harness.list_open(heavy)
     assert await harness.round_trip(await harness.connect(inter_broker), b"broker")
     assert await harness.list_open(heavy) == before
+
+
+async def test_tenant_that_is_disconnected_for_pinned_files_is_reported(harness: ServerHarness, tmp_path: Path) -> None:
+    [sasl] = harness.open(SASL)
+    peers = [await harness.log_in(sasl, user) for user in ("heavy", "light")]
+    heavy, limit = next(iter(harness.server)), harness.limits.pinned_files
+    limit.resize(10)
+    (path := tmp_path / "segment").write_bytes(b"x")
+    for _ in range(10):
+        file = PosixFileSystem(pinned_files=limit).open(str(path))
+        heavy.send_queue.add([FileRegion(file, 0, 1)])
+        file.close()
+    harness.server.reclaim_resources()
+    assert (limit.used, limit.list_top_tenants()) == (0, [("User:heavy", 10)])
+    assert await harness.list_open(peers) == [False, True]
+    harness.server.reclaim_resources()
+    assert not limit.used_by_tenant
 
 
 async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) -> None:
