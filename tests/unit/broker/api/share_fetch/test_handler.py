@@ -174,6 +174,19 @@ async def test_a_fetch_that_needs_more_bytes_does_not_hold_back_others(queue: Qu
     assert await large == {0: [(1, 100, 1)]}
 
 
+async def test_a_fetch_that_could_not_pin_a_file_is_served_once_files_are_free(queue: Queue) -> None:
+    pinned_files = queue.api.fetch.pinned_files
+    queue.append(1)
+    pinned_files.resize(10)
+    pinned_files.add(10, "greedy")
+    waiting = await queue.start_fetch("a")
+    assert not waiting.done()
+    pinned_files.add(-10, "greedy")
+    queue.api.fetch.release_pinned_files()
+    await advance_and_settle()
+    assert waiting.result() == {0: [(0, 0, 1)]}
+
+
 async def test_max_records_spans_the_partitions_and_each_gets_its_turn(queue: Queue) -> None:
     for partition in (0, 0, 1, 1):
         queue.append(5, partition)
