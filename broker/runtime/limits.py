@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 PRODUCER_BYTES = 500
 PARTITION_BYTES = 6000
+"""An empty partition takes about 4,200 bytes, and its series take 1,700 more during a metrics scrape."""
 FETCHED_PARTITION_BYTES = 400
 HIT_LOG_INTERVAL_MS = 10_000
 RECENT_HIT_MS = 300_000

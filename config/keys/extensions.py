@@ -319,7 +319,7 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "odradek.metadata.max.bytes",
         LONG,
-        402_653_184,
+        335_544_320,
         Range(-1),
         MEDIUM,
         "Maximum estimated memory for topics, partitions and the configs of topics, groups and client metrics. At the "

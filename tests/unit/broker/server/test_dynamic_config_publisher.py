@@ -87,7 +87,7 @@ def test_metadata_limit_is_dynamic(harness: Harness) -> None:
     harness.publisher.apply(MetadataImage("c", configs={(BROKER_RESOURCE, ""): {"odradek.metadata.max.bytes": "7"}}))
     assert harness.resource_limits.metadata.maximum == 7
     harness.publisher.apply(MetadataImage("c"))
-    assert harness.resource_limits.metadata.available("User:alice") >= 50_000 * measure_topic(1)
+    assert harness.resource_limits.metadata.available("User:alice") >= 1_000 * measure_topic(50)
 
 
 def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:
