@@ -320,6 +320,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.request.max.elements",
         "odradek.response.max.bytes",
         "odradek.fetch.sessions.max.partitions",
+        "odradek.log.tail.caches.max.bytes",
         "odradek.groups.max.bytes",
         "odradek.group.members.max.bytes",
         "odradek.group.offsets.max.bytes",

@@ -104,6 +104,7 @@ class LogConfig:
     delivery_schedule_monotonic: bool = _log_key("delivery.schedule.monotonic")
     delivery_clock_uncertainty_ms: int = _log_key("odradek.log.delivery.clock.uncertainty.ms")
     max_decompressed_batch_bytes: int = _log_key("odradek.log.max.decompressed.batch.bytes")
+    max_request_bytes: int = _log_key("socket.request.max.bytes")
     # File I/O tuning.
     read_buffer_cap_bytes: int = _log_key("odradek.log.read.buffer.cap.bytes")
     read_ahead_max_bytes: int = _log_key("odradek.log.read.ahead.max.bytes")

@@ -47,6 +47,10 @@ class FairEvictionPolicy(Generic[K]):
         candidates += (tenant for tenant in (self._heaviest, adding_tenant) if tenant in self._sizes)
         return min(candidates, key=self.limit.eviction_order)
 
+    def list_keys(self) -> list[K]:
+        """Return the tracked keys."""
+        return list(self._tenants)
+
     def touch(self, key: K) -> None:
         """Mark a key as the most recently used one. It keeps its tenant."""
         self._sizes[self._tenants[key]].move_to_end(key)

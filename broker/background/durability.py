@@ -19,12 +19,13 @@ import asyncio
 import logging
 import os.path
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from odradek.broker.partition.durability import AppendQueue
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors
@@ -32,10 +33,13 @@ from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.manager import normalize_path
 from odradek.storage.env.clock import Clock
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.durability import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.segment.direct_io import TailCacheLimit
 
 NO_FLUSH_REQUESTED = -1
 FULL_DISK_BACKOFF_S = 0.25
@@ -51,6 +55,11 @@ MAX_OUTSTANDING_WRITEBACKS = 2
 
 MAX_PLANNED_FLUSHES = 32
 """Limit per log directory, because a plan keeps its files open while it waits for an executor thread."""
+
+MAX_UNWRITTEN_BYTES_PER_DIR = 32 * 1024 * 1024
+MAX_WRITING_LOGS_PER_DIR = 64
+"""Above either limit, producers to the preallocated logs of a directory wait. A log that is writing keeps its files
+open, and its write is queued ahead of the directory's other I/O."""
 
 MAX_SYNC_PATH_DEPTH = 3
 """Number of path levels searched for the log directory of a synced file: `<log dir>/<partition dir>/<file>`."""
@@ -109,13 +118,22 @@ class DirectWriteScheduler:
     Unlike a page cache write, an O_DIRECT write blocks on the disk, so appends are batched. A write starts in the next
     event loop iteration and includes all appends up to then. Appends that arrive during a write share the next one. A
     write that finds the disk full is retried. Any other failure takes the log directory offline.
+
+    Attributes:
+        append_queues: The producers that wait because a disk is behind with its direct writes.
+        find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
 
-    def __init__(self, runner: IoPlanRunner) -> None:
+    def __init__(self, runner: IoPlanRunner, tail_caches: ResourceLimit) -> None:
         self._runner = runner
         self._tasks = TaskOwner("direct writes")
         self._is_closing = False
-        self._writing_partitions: set[Partition] = set()
+        self._tail_caches = TailCacheLimit(tail_caches)
+        self._writing_partitions: dict[Partition, tuple[Disk, int]] = {}  # the disk and the unwritten bytes
+        self._unwritten_bytes = Counter[Disk]()
+        self._writing_logs = Counter[Disk]()
+        self.append_queues: dict[Disk, AppendQueue] = {}
+        self.find_tenant: Callable[[str], str] = lambda topic: UNKNOWN_TENANT
         self.latency_seconds = Histogram()
 
     def start(self, partition: Partition) -> None:
@@ -125,8 +143,28 @@ class DirectWriteScheduler:
             partition: Owner of the log. It is notified after each write.
         """
         if partition not in self._writing_partitions:
-            self._writing_partitions.add(partition)
             self._tasks.spawn(str(partition.tp), self._run(partition))
+        self._update_backlog(partition, is_writing=True)
+
+    def _update_backlog(self, partition: Partition, *, is_writing: bool) -> None:
+        """Count a log's unwritten bytes towards its disk, and pause or resume that disk's producers."""
+        counted = self._writing_partitions.pop(partition, None)
+        disk, counted_bytes = counted or (partition.log.disk, 0)
+        unwritten_bytes = partition.log.direct_writes.unwritten_bytes if is_writing else 0
+        if is_writing:
+            self._writing_partitions[partition] = disk, unwritten_bytes
+        self._unwritten_bytes[disk] += unwritten_bytes - counted_bytes
+        self._writing_logs[disk] += is_writing - (counted is not None)
+        queue = self.append_queues.get(disk)
+        if (
+            self._unwritten_bytes[disk] > MAX_UNWRITTEN_BYTES_PER_DIR
+            or self._writing_logs[disk] > MAX_WRITING_LOGS_PER_DIR
+        ):
+            if queue is None:
+                queue = self.append_queues[disk] = AppendQueue(partial(self.append_queues.__delitem__, disk))
+            queue.is_paused = True
+        elif queue is not None:
+            queue.resume()
 
     async def _run(self, partition: Partition) -> None:
         log = partition.log
@@ -141,12 +179,15 @@ class DirectWriteScheduler:
                         log.direct_writes.on_write_failed(plan)
                         return
                 log.direct_writes.on_write_completed(plan)
+                if plan.file.direct_appender is not None and not self._is_closing:
+                    self._tail_caches.update(plan.file.direct_appender, self.find_tenant(partition.tp.topic))
+                self._update_backlog(partition, is_writing=True)
                 partition.durability.on_written()
         except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
             partition.fail_waiting_requests(failure)
             raise
         finally:
-            self._writing_partitions.discard(partition)
+            self._update_backlog(partition, is_writing=False)
 
     async def drain(self, partition: Partition) -> bool:
         """Wait for the partition's in-flight writes and return whether there were any."""
@@ -155,6 +196,7 @@ class DirectWriteScheduler:
     async def close(self) -> None:
         """Wait for all in-flight writes."""
         self._is_closing = True
+        self._tail_caches.close()
         await self._tasks.join()
 
 
@@ -490,6 +532,7 @@ class DurabilityManager:
         page_cache: Broker-wide limit on written data kept in the page cache.
         drop_cached: Evicts a (path, position, size) range from the page cache.
         on_flushed: Called after each flush.
+        tail_caches: Broker-wide limit on the tail caches of preallocated logs.
     """
 
     def __init__(
@@ -499,17 +542,22 @@ class DurabilityManager:
         page_cache: PageCacheBudget,
         drop_cached: DropCached,
         on_flushed: Callable[[Partition], None] = lambda partition: None,
+        tail_caches: ResourceLimit | None = None,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
-        self.direct_writes = DirectWriteScheduler(runner)
+        self.direct_writes = DirectWriteScheduler(runner, tail_caches or ResourceLimit())
         self.start_direct_write = self.direct_writes.start
         self.request_flush = self.flusher.request_flush
         self.schedule_timed_flush = self.flusher.schedule_timed_flush
         self.start_writeback = self.writeback_scheduler.start
+
+    def get_direct_write_queue(self, disk: Disk) -> AppendQueue | None:
+        """See `PartitionIo`."""
+        return self.direct_writes.append_queues.get(disk)
 
     async def drain(self, partition: Partition) -> None:
         """Wait until a log has no direct write, writeback or flush in flight.

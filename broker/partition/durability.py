@@ -66,6 +66,9 @@ class PartitionIo(Protocol[P_contra]):
     def start_direct_write(self, partition: P_contra) -> None:
         """Start writing the appends that a preallocated log holds in memory. Calls `on_written` per write."""
 
+    def get_direct_write_queue(self, disk: Disk) -> AppendQueue | None:
+        """Return the queue for producers to a disk's preallocated logs, or None if they need not wait."""
+
     def start_writeback(self, partition: P_contra) -> None:
         """Start syncing a full writeback window. Pauses appends while too many syncs are outstanding."""
 
@@ -358,7 +361,12 @@ class PartitionDurability(Generic[P_contra]):
         """Whether an append can proceed without queueing."""
         if self._append_queue is not None or self.acknowledgement.is_paused:
             return False
+        if self._get_direct_write_queue() is not None:
+            return False
         return self._io_queue is None or not self._io_queue.is_backlogged
+
+    def _get_direct_write_queue(self) -> AppendQueue | None:
+        return self._background_io.get_direct_write_queue(self._log.disk) if self._log.config.preallocate else None
 
     async def wait_to_produce(self, request_bytes: int, tenant: str) -> None:
         """Wait until a producer may append. The caller must then append without suspending.
@@ -379,6 +387,10 @@ class PartitionDurability(Generic[P_contra]):
             while queue is not None and queue.is_backlogged:
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 queue.notify(partial(_on_backlog_written, future))
+                _watch_waiter(disk, tenant, future)
+                await future
+            if (direct_write_queue := self._get_direct_write_queue()) is not None:
+                future = direct_write_queue.wait(tenant)
                 _watch_waiter(disk, tenant, future)
                 await future
             if self._append_queue is not None:

@@ -18,6 +18,7 @@ from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 logger = logging.getLogger(__name__)
 
 PRODUCER_BYTES = 500
+SEGMENT_MEMORY_BYTES = 2000
 PARTITION_BYTES = 6000
 """An empty partition takes about 4,200 bytes, and its series take 1,700 more during a metrics scrape."""
 FETCHED_PARTITION_BYTES = 400
@@ -95,6 +96,9 @@ class ResourceLimits:
         self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
         self.coordinator_queues = configured("odradek.coordinator.queued.max.bytes")
         self.coordinator_threads = fixed("coordinator.threads", 4)  # for assignments and regular expressions
+        self.tail_caches = configured("odradek.log.tail.caches.max.bytes")
+        self.recompressions = fixed("recompressed.requests", MAX_LARGE_REQUESTS + 1)
+        self.recompression_slots = FairSemaphore(self.recompressions)
         self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.http_connections = fixed("http.connections", 64)
@@ -120,8 +124,9 @@ class ResourceLimits:
         return (value for value in vars(self).values() if isinstance(value, ResourceLimit))
 
     def state_bytes(self) -> int:
-        """Return the estimated memory of the coordinator and producer state."""
-        return sum(limit.used * (PRODUCER_BYTES if limit is self.producer_ids else 1) for limit in self.measured)
+        """Return the estimated memory of the coordinator state, the producer state and the small segments."""
+        unit_bytes = {self.producer_ids: PRODUCER_BYTES, self.small_segments: SEGMENT_MEMORY_BYTES}
+        return sum(limit.used * unit_bytes.get(limit, 1) for limit in self.measured)
 
     def log_hits(self, now_ms: float) -> None:
         """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.

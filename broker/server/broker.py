@@ -116,6 +116,7 @@ class Broker:
         )
         self._maintenance = self._mode.maintenance
         self._remote_reader = self._mode.remote_reader
+        storage.background_io.direct_writes.find_tenant = lambda topic: self._controller.image.log_tenant(topic)
         self._network = NetworkComponents(
             runtime=runtime, storage=storage, controller=self._controller, remote_reader=self._remote_reader
         )

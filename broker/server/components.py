@@ -170,7 +170,7 @@ class StorageComponents:
             monotonic_ns=runtime.clock.monotonic_ns,
         )
         self.background_io = DurabilityManager(
-            runtime.executors, runtime.clock, page_cache, self.fs.drop_cached, on_flushed
+            runtime.executors, runtime.clock, page_cache, self.fs.drop_cached, on_flushed, limits.tail_caches
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,

@@ -89,6 +89,7 @@ def build_routes(
         coordinators.verifier,
         internal_topics,
         runtime.clock,
+        recompression_slots=runtime.limits.recompression_slots,
     )
     handlers = (
         *mode.create_write_handlers(create_produce_api, coordinators.marker_appender, internal_topics),

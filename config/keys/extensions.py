@@ -530,7 +530,7 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         LOW,
         "Maximum decompressed size of a batch that is produced or searched by timestamp. Four times the topic's "
-        "max.message.bytes is always allowed.",
+        "max.message.bytes is also allowed, up to socket.request.max.bytes.",
     ),
     broker_key(
         "odradek.log.read.buffer.cap.bytes",
@@ -563,6 +563,15 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(0),
         LOW,
         "Size of the in-memory cache of recent appends for a segment that is written with direct I/O (O_DIRECT).",
+    ),
+    broker_key(
+        "odradek.log.tail.caches.max.bytes",
+        LONG,
+        134_217_728,
+        Range(-1),
+        LOW,
+        "Maximum total size of the caches that odradek.log.tail.cache.bytes limits individually. Consumers read "
+        "evicted records from disk. -1 means no limit.",
     ),
     broker_key(
         "odradek.log.writeback.window.bytes",

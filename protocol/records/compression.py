@@ -37,6 +37,14 @@ class CompressionType(IntEnum):
     ZSTD = 4
 
 
+_MAX_HIGH_LEVEL_BYTES: Final = 2 * 1024 * 1024
+_MAX_LEVELS_FOR_LARGE_DATA: Final[dict[int, int]] = {
+    CompressionType.GZIP: 6,
+    CompressionType.LZ4: 9,
+    CompressionType.ZSTD: 9,
+}
+"""Clients choose the level. For 64 MiB, the highest levels can take minutes, and zstd then allocates 640 MiB."""
+
 XERIAL_MAGIC: Final = b"\x82SNAPPY\x00"
 _XERIAL_HEADER: Final = XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
 _XERIAL_BLOCK_SIZE: Final = 32 * 1024
@@ -103,11 +111,13 @@ def compress(codec: int, data: Buffer, level: int | None = None) -> bytes:
     Args:
         codec: CompressionType ID.
         data: Encoded records.
-        level: Compression level, or None for Kafka's default.
+        level: Compression level, or None for Kafka's default. High levels are lowered for large data.
 
     Returns:
         The payload that follows the batch header.
     """
+    if level is not None and len(data) > _MAX_HIGH_LEVEL_BYTES:
+        level = min(level, _MAX_LEVELS_FOR_LARGE_DATA.get(codec, level))
     return _CODECS[codec].encode(data, level)
 
 

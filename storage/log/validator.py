@@ -66,10 +66,12 @@ _MIN_ZSTD_PRODUCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
 _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
 _DECOMPRESSED_SIZE_FACTOR: Final = 4
-"""A batch may always decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
+"""A batch may decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
 _MAX_INLINE_BYTES: Final = 2 * 1024 * 1024
 _MAX_INLINE_SLOW_PATH_BYTES: Final = 4096
-"""Largest records that are compressed, or decoded to collect per-record errors, on the event loop."""
+"""Largest records that are converted to another codec, or decoded to collect per-record errors, on the event loop."""
+_MAX_INLINE_ZSTD_LEVEL: Final = 12
+"""Level 22 can take 25 ms for 4 KiB. This level and all levels of the other codecs take about 1 ms at most."""
 _RECORDS_PER_GIL_RELEASE: Final = 4096
 _MAX_RECORD_ERRORS: Final = 1000
 """Maximum record errors reported per batch, to bound the response size."""
@@ -155,10 +157,11 @@ def validate(
         raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {header.base_offset}")
     if size > config.max_message_bytes and (is_client or origin not in _UNCHECKED_ORIGINS):
         raise RecordTooLarge(size, config.max_message_bytes)
-    target_codec = codec
-    if config.compression_type != "producer" and not attributes & CONTROL_BIT:
-        target_codec = _CODECS[config.compression_type]
-    max_inline_bytes = _MAX_INLINE_SLOW_PATH_BYTES if target_codec and target_codec != codec else _MAX_INLINE_BYTES
+    target_codec = codec if attributes & CONTROL_BIT else get_target_codec(config, codec)
+    max_inline_bytes = _MAX_INLINE_BYTES
+    if target_codec != codec:
+        is_slow = target_codec == _ZSTD and config.compression_zstd_level > _MAX_INLINE_ZSTD_LEVEL
+        max_inline_bytes = 0 if is_slow else _MAX_INLINE_SLOW_PATH_BYTES
     if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
         raise InlineLimitExceeded
     view = records if isinstance(records, memoryview) else memoryview(records)
@@ -273,9 +276,18 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
         )
 
 
+def get_target_codec(config: LogConfig, codec: int) -> int:
+    """Return the codec with which a log stores a data batch that was produced with `codec`."""
+    return codec if config.compression_type == "producer" else _CODECS[config.compression_type]
+
+
 def max_decompressed_size(config: LogConfig) -> int:
-    """Return the maximum decompressed size of one batch's records in bytes."""
-    return max(config.max_decompressed_batch_bytes, _DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes)
+    """Return the maximum decompressed size of one batch's records in bytes.
+
+    Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
+    """
+    topic_limit = min(_DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes, config.max_request_bytes)
+    return max(config.max_decompressed_batch_bytes, topic_limit)
 
 
 def _decompress_records(
@@ -284,13 +296,13 @@ def _decompress_records(
     """Decompress the records, enforcing the batch limit and the optional per-record limit."""
     max_size = max_decompressed_size(config)
     if config.compression_type == "uncompressed":
-        max_size = config.max_message_bytes  # anything larger could not be stored
+        max_size = min(max_size, config.max_message_bytes)  # anything larger could not be stored
     try:
         record_bytes = decompress(codec, payload, max_size=max_size, inline=inline, pooled=pooled)
     except CorruptBatch as error:
         raise CorruptRecord(f"Record batch is corrupt: {error}") from error
     except DecompressedTooLarge as size_error:
-        if config.compression_type == "uncompressed":
+        if config.compression_type == "uncompressed" and max_size == config.max_message_bytes:
             raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
         raise InvalidRecord(
             f"Record batch decompresses to more than {max_size} bytes (odradek.log.max.decompressed.batch.bytes)"

@@ -14,11 +14,15 @@ from __future__ import annotations
 import errno
 import logging
 from bisect import bisect_right
+from collections.abc import Callable
 
 from odradek.storage.env.fs import Buffer, DirectFile, File
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit
 
 _MAX_EVICTED_SLOTS = 64  # evicted chunks leave empty list slots, which are removed in bulk
-
+_MAX_MERGED_BYTES = 8192
+_MERGED_CHUNKS_PER_CACHE = 1024  # a small cache merges less, because it evicts whole chunks
 
 _UNSUPPORTED_ERRNOS = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 
@@ -28,8 +32,8 @@ logger = logging.getLogger(__name__)
 class TailCache:
     """The most recent appends to a direct I/O file: bytes [start, end), where `end` is the logical size.
 
-    Each append is one chunk. The oldest chunks are evicted first. The newest chunk and all unwritten chunks are kept
-    even if they exceed `max_bytes`.
+    A chunk is one append, or several small ones, because each chunk costs memory and slows down reads. The oldest
+    chunks are evicted first. The newest chunk and all unwritten chunks are kept even if they exceed `max_bytes`.
     """
 
     __slots__ = ("_chunk_positions", "_chunks", "_oldest_slot", "end", "max_bytes", "start")
@@ -43,15 +47,35 @@ class TailCache:
 
     def push(self, chunk: bytes) -> None:
         """Append a chunk. Call `evict` once it has been written."""
-        self._chunks.append(chunk)
-        self._chunk_positions.append(self.end)
+        max_merged_bytes = min(self.max_bytes // _MERGED_CHUNKS_PER_CACHE, _MAX_MERGED_BYTES)
+        if self._chunks and len(self._chunks[-1]) + len(chunk) <= max_merged_bytes:
+            self._chunks[-1] += chunk
+        else:
+            self._chunks.append(chunk)
+            self._chunk_positions.append(self.end)
         self.end += len(chunk)
 
     def evict(self, written_bytes: int) -> None:
         """Evict the oldest chunks down to `max_bytes`, keeping the newest and any beyond `written_bytes`."""
+        self._evict_down_to(self.max_bytes, written_bytes)
+
+    def evict_written(self, written_bytes: int) -> None:
+        """Evict all chunks that end at or before `written_bytes`."""
+        if written_bytes == self.end:
+            self._reset(written_bytes)
+        else:
+            self._evict_down_to(0, written_bytes)
+
+    def _reset(self, position: int) -> None:
+        self._chunks.clear()
+        self._chunk_positions.clear()
+        self._oldest_slot = 0
+        self.start = self.end = position
+
+    def _evict_down_to(self, max_bytes: int, written_bytes: int) -> None:
         positions, oldest_slot, newest_slot = self._chunk_positions, self._oldest_slot, len(self._chunk_positions) - 1
         while (
-            self.end - self.start > self.max_bytes
+            self.end - self.start > max_bytes
             and oldest_slot < newest_slot
             and positions[oldest_slot + 1] <= written_bytes
         ):
@@ -87,10 +111,7 @@ class TailCache:
     def truncate(self, size: int) -> None:
         """Discard the cached bytes from file position `size` on."""
         if size <= self.start:
-            self._chunks.clear()
-            self._chunk_positions.clear()
-            self._oldest_slot = 0
-            self.start = self.end = size
+            self._reset(size)
             return
         while size <= self._chunk_positions[-1]:
             del self._chunks[-1], self._chunk_positions[-1]
@@ -166,6 +187,7 @@ class DirectAppender:
         "direct_file",
         "file",
         "is_trim_pending",
+        "on_closed",
         "partial_block",
         "reserve_bytes",
         "written_bytes",
@@ -180,6 +202,7 @@ class DirectAppender:
         self.reserve_bytes = reserve_bytes  # disk space to preallocate; 0 once preallocation has failed
         self.cache = TailCache(position, cache_bytes)  # cache.end is the logical file size
         self.is_trim_pending = False  # set by LogFile: the next write trims the file and ends direct I/O
+        self.on_closed: Callable[[DirectAppender], None] | None = None  # set while TailCacheLimit counts the cache
         self.written_bytes = 0  # updated by rewind and on_write_completed
         self.partial_block = b""  # content of the last, incomplete block
         self._pending_reservation_bytes = 0  # disk space for the next write to preallocate
@@ -265,7 +288,41 @@ class DirectAppender:
 
     def close(self) -> None:
         """Close the direct I/O handle."""
+        if self.on_closed is not None:
+            self.on_closed(self)
         self.direct_file.close()
+
+
+class TailCacheLimit:
+    """Limits the written bytes in all tail caches, by emptying the heaviest tenant's least recently written caches.
+
+    Evictions do not count as hits, because they are normal and the data is still on disk. Not thread-safe.
+    """
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self._policy = FairEvictionPolicy[DirectAppender](limit)
+
+    def update(self, appender: DirectAppender, tenant: str) -> None:
+        """Count a file's cache after a write, and empty caches until the limit is met."""
+        if appender.on_closed is not None:
+            self._remove(appender)
+        size = appender.written_bytes - appender.cache.start
+        if 2 * size > self._policy.limit.maximum:  # one huge batch must not displace all other caches
+            appender.cache.evict_written(appender.written_bytes)
+            return
+        appender.on_closed = self._remove
+        for evicted, _ in self._policy.add(appender, tenant, size):
+            evicted.on_closed = None
+            evicted.cache.evict_written(evicted.written_bytes)
+
+    def close(self) -> None:
+        """Stop counting, before the logs are handed to other threads to be closed."""
+        for appender in self._policy.list_keys():
+            self._remove(appender)
+
+    def _remove(self, appender: DirectAppender) -> None:
+        appender.on_closed = None
+        self._policy.remove(appender)
 
 
 def try_reserve(file: File, size: int) -> bool:

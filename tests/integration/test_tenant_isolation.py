@@ -69,7 +69,7 @@ def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
                 attack
                 for attack in AREAS[name].attacks
                 if attack.is_stored == is_stored
-                and (mode == CLUSTER or not attack.needs_cluster)
+                and not (attack.needs_single_node if mode == CLUSTER else attack.needs_cluster)
                 and not (mode == ANONYMOUS and attack.is_stranger)
             ]
             if attacks:

@@ -11,9 +11,11 @@ from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.limits import ResourceLimit
 from tests.support.clocks import NOW_MS
 from tests.support.handlers import call_handler
 from tests.support.partition_host import PartitionHost, request_context
@@ -58,6 +60,7 @@ class GatedProduceHarness:
         self.host = PartitionHost(*directories, executors=self.executors, page_cache_bytes=0)
         assert self.host.disk is not None
         self.disk: DurabilityManager = self.host.disk
+        self.recompressions = ResourceLimit("", 1)
         self.api = ProduceApi(
             self.host.manager,
             self.host.image,
@@ -66,6 +69,7 @@ class GatedProduceHarness:
             ScriptedVerifier(self.host.manager),
             frozenset(),
             self.host.clock,
+            recompression_slots=FairSemaphore(self.recompressions),
         )
 
     def send(

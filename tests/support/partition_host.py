@@ -31,6 +31,7 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
@@ -72,6 +73,9 @@ class RecordingDiskIo:
     def start_direct_write(self, partition: Partition) -> None:
         self.requests.append(("write", partition.tp.partition, partition.log.log_end_offset))
 
+    def get_direct_write_queue(self, disk: object) -> None:
+        return None
+
     def start_writeback(self, partition: Partition) -> None:
         self.requests.append(("write back", partition.tp.partition, partition.log.log_end_offset))
 
@@ -108,10 +112,15 @@ class PartitionHost:
         self.default_config = LogConfig()
         self.failed_dirs: list[str] = []
         self.recording_disk = RecordingDiskIo()
+        self.tail_caches = ResourceLimit()
         self.disk: DurabilityManager | None = None
         if executors is not None:
             self.disk = DurabilityManager(
-                executors, self.clock, self.page_cache, lambda *drop: self.page_cache_evictions.append(drop)
+                executors,
+                self.clock,
+                self.page_cache,
+                lambda *drop: self.page_cache_evictions.append(drop),
+                tail_caches=self.tail_caches,
             )
         self.timers = ManualTimers(self.clock)
         self.delivery_scheduler = DeliveryScheduler(

@@ -17,6 +17,9 @@ on the event loop until one is too expensive for that, or until the time slice e
 That batch and the rest are validated in one executor call. A batch that expands too much for the CPU pool moves on to
 the serial executor.
 
+A compressed batch can grow a thousandfold when it is converted to the topic's codec, and request memory does not cover
+the result. A request that converts such batches in an executor therefore holds a slot until all are appended.
+
 See KafkaApis.handleProduceRequest.
 """
 
@@ -52,6 +55,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
@@ -73,7 +77,8 @@ from odradek.storage.errors import (
     RecordValidationError,
     StorageError,
 )
-from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, validate
+from odradek.storage.limits import ResourceLimit
+from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, get_target_codec, validate
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.types import TopicPartition
 
@@ -119,7 +124,17 @@ class _Progress:
     must be awaited before the next append.
     """
 
-    __slots__ = ("admitted_position", "appends", "call", "context", "pending", "position", "size_bytes", "wait")
+    __slots__ = (
+        "admitted_position",
+        "appends",
+        "call",
+        "context",
+        "has_slot",
+        "pending",
+        "position",
+        "size_bytes",
+        "wait",
+    )
 
     def __init__(self, call: ProduceCall, context: RequestContext, appends: list[_Append]) -> None:
         self.call = call
@@ -127,6 +142,7 @@ class _Progress:
         self.appends = appends
         self.position = 0
         self.admitted_position = -1
+        self.has_slot = False  # for recompression
         self.size_bytes = 0  # computed when the request first waits for a disk
         self.wait: Callable[[], Awaitable[None]] | None = None
         self.pending: dict[Partition, PendingAppends] = {}
@@ -151,6 +167,7 @@ class ProduceApi:
         internal_topics: Topics that ordinary clients may not write to.
         clock: Time source for timestamp validation and time slices.
         on_rejected: Called with the context, a rejected batch, its records and the reason. Returns the error to report.
+        recompression_slots: Limits the requests that hold recompressed batches.
     """
 
     def __init__(
@@ -163,6 +180,7 @@ class ProduceApi:
         internal_topics: frozenset[str],
         clock: Clock,
         on_rejected: Callable[[RequestContext, ProduceBatch, memoryview | None, Exception], Exception] | None = None,
+        recompression_slots: FairSemaphore | None = None,
     ) -> None:
         self._partitions = partitions
         self._image = image
@@ -175,6 +193,7 @@ class ProduceApi:
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
         self._on_rejected = on_rejected or _keep_error
+        self._recompression_slots = recompression_slots or FairSemaphore(ResourceLimit())
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.
@@ -188,7 +207,7 @@ class ProduceApi:
         progress = _Progress(call, context, self._resolve_partitions(call, context, call.batches))
         if call.transactional_id is not None:
             self._plan_verification(progress)
-        if progress.wait is None and not (self._run_queue.is_overrun and any(map(_is_compressed, progress.appends))):
+        if progress.wait is None and not (self._run_queue.is_overrun and any(map(_may_use_codec, progress.appends))):
             self._advance(progress)
         if progress.wait is None and progress.position == len(progress.appends):
             return self._finish(progress)
@@ -216,16 +235,14 @@ class ProduceApi:
     def _advance(self, progress: _Progress) -> bool:
         """Append batches until all are done, one has to wait or the time slice ends. Return True in the last case."""
         appends, context = progress.appends, progress.context
-        first_position, now_ms, version = progress.position, self._now_ms(), context.api_version
+        first_position, now_ms = progress.position, self._now_ms()
         while progress.position < len(appends):
             append = appends[progress.position]
             must_yield = progress.position > first_position and self._monotonic_ns() >= context.time_slice_end_ns
             if must_yield and (append.validation is not None or not _is_worth_cpu_pool(append)):
                 return True
             if append.validation is None and (must_yield or not self._validate_inline(progress, now_ms)):
-                progress.wait = partial(
-                    self._validate_in_executor, appends[progress.position :], version, context.tenant
-                )
+                progress.wait = partial(self._validate_in_executor, progress)
                 break
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
@@ -275,13 +292,18 @@ class ProduceApi:
 
     async def _resume(self, progress: _Progress) -> ProduceResult:
         progress.retain_records()
-        while progress.wait is not None or progress.position < len(progress.appends):
-            wait, progress.wait = progress.wait, None
-            if wait is None:
-                await self._run_queue.repeat(partial(self._run_queued_time_slice, progress), progress.context.tenant)
-            else:
-                await wait()
-                self._run_time_slice(progress)  # immediately, as the append queue requires
+        tenant = progress.context.tenant
+        try:
+            while progress.wait is not None or progress.position < len(progress.appends):
+                wait, progress.wait = progress.wait, None
+                if wait is None:
+                    await self._run_queue.repeat(partial(self._run_queued_time_slice, progress), tenant)
+                else:
+                    await wait()
+                    self._run_time_slice(progress)  # immediately, as the append queue requires
+        finally:
+            if progress.has_slot:
+                self._recompression_slots.release(tenant)
         return self._finish(progress)
 
     def _finish(self, progress: _Progress) -> ProduceResult:
@@ -396,8 +418,13 @@ class ProduceApi:
                 append.guard = result
         progress.appends = [append for append in appends if append.batch.error is None]
 
-    async def _validate_in_executor(self, appends: list[_Append], version: int, tenant: str) -> None:
-        """Validate at least the first batch."""
+    async def _validate_in_executor(self, progress: _Progress) -> None:
+        """Validate at least the next batch."""
+        appends = progress.appends[progress.position :]
+        version, tenant = progress.context.api_version, progress.context.tenant
+        if not progress.has_slot and any(map(_is_recompressed, appends)):
+            await self._recompression_slots.acquire(tenant)
+            progress.has_slot = True
         await self._executors.run_cpu(partial(self._validate_all, appends, version), tenant)
         first = appends[0]
         if first.validation is not None:
@@ -504,6 +531,17 @@ def _keep_error(
 
 def _is_compressed(append: _Append) -> bool:
     return len(append.records) > HEADER.size and bool(append.records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK)
+
+
+def _may_use_codec(append: _Append) -> bool:
+    return _is_compressed(append) or append.config.compression_type != "producer"
+
+
+def _is_recompressed(append: _Append) -> bool:
+    if not _is_compressed(append):
+        return False
+    codec = append.records[ATTRIBUTES_LOW_BYTE_OFFSET] & CODEC_MASK
+    return get_target_codec(append.config, codec) != codec
 
 
 async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:

@@ -44,6 +44,7 @@ class Attack:
         is_stored: Whether the usage survives a restart.
         is_stranger: Whether the attacker does not log in. It then has its own address, which is its tenant name.
         needs_cluster: Whether a single node does not use the limit.
+        needs_single_node: Whether a cluster does not use the limit.
     """
 
     limit: str
@@ -52,6 +53,7 @@ class Attack:
     is_stored: bool = False
     is_stranger: bool = False
     needs_cluster: bool = False
+    needs_single_node: bool = False
 
     @property
     def name(self) -> str:

@@ -183,6 +183,7 @@ FIELD_CASES = (
     FieldCase(
         "max_decompressed_batch_bytes", None, (("odradek.log.max.decompressed.batch.bytes", 1),), 67_108_864, ("1",) * 4
     ),
+    FieldCase("max_request_bytes", None, (("socket.request.max.bytes", 1),), 104_857_600, ("1000",) * 4),
     FieldCase("tail_cache_bytes", None, (("odradek.log.tail.cache.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("writeback_window_bytes", None, (("odradek.log.writeback.window.bytes", 1),), 8_388_608, ("0",) * 4),
     FieldCase("page_cache_budget_bytes", None, (("odradek.log.page.cache.budget.bytes", 1),), None, ("0",) * 4),

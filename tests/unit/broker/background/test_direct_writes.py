@@ -10,12 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.background import durability as background
 from odradek.broker.partition import durability
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.compression import CompressionType
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import DirectWritePlan
 from tests.support.clocks import NOW_MS
@@ -99,6 +101,63 @@ async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     assert [await third, await fourth] == [[], []]
     await settle()
     assert (partition.log.high_watermark, partition.durability.has_append_capacity) == (4, True)
+
+
+@pytest.mark.parametrize(("name", "value"), [("MAX_UNWRITTEN_BYTES_PER_DIR", 100), ("MAX_WRITING_LOGS_PER_DIR", 1)])
+async def test_backlog_of_a_directory_blocks_only_its_preallocated_logs(
+    gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch, name: str, value: int
+) -> None:
+    monkeypatch.setattr(background, name, value)
+    partitions = [gated.host.create(topic, config=DIRECT) for topic in "abcd"]
+    for partition in [*partitions, gated.host.create("buffered")]:
+        partition.log.disk = partitions[0].log.disk  # as with the broker's file system
+    produce = gated.send(*"abcd", acks=0)
+    await settle()
+    assert [partition.log.log_end_offset for partition in partitions] == [1, 1, 0, 0]
+    assert await gated.send("buffered") == [(0, 0)]
+    gated.executors.open()
+    await produce
+    await settle()
+    assert all(partition.log.high_watermark == 1 for partition in partitions)
+    assert all(partition.durability.has_append_capacity for partition in partitions)
+
+
+async def test_tail_caches_of_the_heaviest_tenant_are_evicted(gated: GatedProduceHarness) -> None:
+    limit = gated.host.tail_caches
+    limit.resize(5000)
+    gated.disk.direct_writes.find_tenant = lambda topic: topic[0]
+    gated.executors.open()
+    sizes = {"light": 1000, **{f"heavy{index}": 1000 for index in range(8)}, "huge": 3000}
+    logs = {topic: gated.host.create(topic, config=DIRECT).log for topic in sizes}
+    for topic, size in sizes.items():
+        assert await gated.send(topic, size=size) == [(0, 0)]
+    caches = {topic: log._state.segments.active.log.direct_appender.cache for topic, log in logs.items()}
+    cached = [topic for topic, cache in caches.items() if cache.start < cache.end]
+    assert cached == ["light", "heavy5", "heavy6", "heavy7"]
+    assert limit.used == sum(cache.end - cache.start for cache in caches.values())
+    assert await gated.send("heavy0") == [(0, 1)]
+    assert [header.base_offset for header in batch_headers(read_all(logs["heavy0"]))] == [0, 1]
+    await settle()
+    for topic in sizes:
+        gated.host.delete(topic)
+    await settle()
+    assert limit.used == 0
+
+
+async def test_recompressed_request_keeps_its_slot_until_it_is_appended(gated: GatedProduceHarness) -> None:
+    paused, other = (gated.host.create(topic, config=LogConfig(compression_type="uncompressed")) for topic in "ab")
+    paused.durability.pause_appends()
+    batch = build_batch([(b"k", bytes(100_000))], timestamp=NOW_MS, codec=CompressionType.ZSTD)
+
+    async def run_cpu(call, tenant):
+        return call()
+
+    gated.executors.run_cpu = run_cpu
+    first, second = gated.send("a", batch=batch), gated.send("b", batch=batch)
+    await settle()
+    assert (gated.recompressions.used, other.log.log_end_offset) == (1, 0)
+    paused.durability.resume_appends()
+    assert (await first, await second, gated.recompressions.used) == ([(0, 0)], [(0, 0)], 0)
 
 
 async def test_produce_waits_for_write_and_required_flush(gated: GatedProduceHarness) -> None:

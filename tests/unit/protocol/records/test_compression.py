@@ -235,3 +235,14 @@ def test_damaged_lz4_frame_of_a_go_client_is_accepted_only_if_the_frame_decoder_
                 decompress(CompressionType.LZ4, payload)
         else:
             assert decompress(CompressionType.LZ4, payload) == expected
+
+
+@pytest.mark.parametrize(
+    ("codec", "highest", "lowered"),
+    [(CompressionType.GZIP, 9, 6), (CompressionType.LZ4, 17, 9), (CompressionType.ZSTD, 22, 9)],
+)
+def test_high_level_is_lowered_only_for_large_data(codec, highest, lowered):
+    small = bytes(random.Random(0).choices(b"abcd", k=10_000))
+    large = small + bytes(2 << 20)
+    assert compress(codec, small, highest) != compress(codec, small, lowered)
+    assert compress(codec, large, highest) == compress(codec, large, lowered)

@@ -230,7 +230,7 @@ def test_preallocate_can_be_toggled_on_open_log(open_direct):
 
 
 def test_reduced_tail_cache_evicts_on_next_append(open_direct):
-    log = open_direct(segment_bytes=1 << 20)
+    log = open_direct(segment_bytes=1 << 20, tail_cache_bytes=10 * BATCH_SIZE)
     for _ in range(6):
         append(log)
     cache = log._state.segments.active.log.direct_appender.cache

@@ -335,6 +335,24 @@ def test_decompression_bomb_is_rejected():
         assert_rejected(RecordTooLarge, batch, LogConfig(max_message_bytes=200_000, compression_type="uncompressed"))
 
 
+@pytest.mark.parametrize("compression_type", ["producer", "uncompressed"])
+def test_max_message_bytes_raises_the_decompression_limit_only_to_the_request_size(compression_type):
+    config = LogConfig(
+        max_message_bytes=2**31 - 1,
+        max_decompressed_batch_bytes=1000,
+        max_request_bytes=100_000,
+        compression_type=compression_type,
+    )
+    accept(make_batch(bytes(99_000), codec=CompressionType.ZSTD), config)
+    assert_rejected(InvalidRecord, make_batch(bytes(100_000), codec=CompressionType.ZSTD), config)
+
+
+def test_high_zstd_level_is_never_used_inline():
+    accept(make_batch(b"v"), LogConfig(compression_type="zstd"), inline=True)
+    config = LogConfig(compression_type="zstd", compression_zstd_level=22)
+    assert_rejected(InlineLimitExceeded, make_batch(b"v"), config, inline=True)
+
+
 def test_record_size_limit_applies_to_body_of_compressed_records():
     body = len(encode_record(0, 0, b"k", bytes(100))) - 2
     exact, below = (LogConfig(max_decompressed_message_bytes=limit) for limit in (body, body - 1))
@@ -373,6 +391,7 @@ def test_ordinary_batch_is_validated_inline(codec):
         pytest.param([(b"k", None), (b"k", None, [("", None)] * 50_000)], 0, "producer", id="headers"),
         pytest.param([(b"k", bytes(5000))], 0, "gzip", id="compression"),
         pytest.param([(b"k", bytes(5000))], CompressionType.LZ4, "gzip", id="recompression"),
+        pytest.param([(b"k", bytes(5000))], CompressionType.LZ4, "uncompressed", id="expansion"),
     ],
 )
 def test_expensive_batch_is_unchanged_inline_and_accepted_in_executor(records, codec, compression_type):

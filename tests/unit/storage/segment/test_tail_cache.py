@@ -1,5 +1,7 @@
 import random
 
+import pytest
+
 from odradek.storage.segment.direct_io import TailCache
 
 
@@ -62,9 +64,15 @@ def test_truncate_shortens_chunk_or_empties_cache():
     assert (cache.start, cache.end) == (3, 3)
 
 
-def test_cache_matches_model():
+def test_small_appends_share_a_chunk():
+    cache = push_chunks(TailCache(0, 8 << 20), *[80] * 1000)
+    assert len(cache.views(0, cache.end)) == 10
+
+
+@pytest.mark.parametrize("max_bytes", [300, 100_000])
+def test_cache_matches_model(max_bytes):
     rand = random.Random(1)
-    cache, model = TailCache(0, 300), bytearray()
+    cache, model = TailCache(0, max_bytes), bytearray()
     for _ in range(3000):
         if rand.random() < 0.05:
             del model[rand.randint(0, len(model)) :]
@@ -74,8 +82,12 @@ def test_cache_matches_model():
             model += chunk
             cache.push(chunk)
             cache.evict(cache.end)
+        if rand.random() < 0.05:
+            written_bytes = rand.choice([cache.end, rand.randint(cache.start, cache.end)])
+            cache.evict_written(written_bytes)
+            assert written_bytes - 100 < cache.start <= written_bytes
         assert cache.end == len(model)
-        assert cache.end - cache.start <= 300
+        assert cache.end - cache.start <= max_bytes
         start = rand.randint(cache.start, cache.end)
         end = rand.randint(start, cache.end)
         assert cache.read(start, end) == model[start:end]
