@@ -18,7 +18,9 @@ That batch and the rest are validated in one executor call. A batch that expands
 the serial executor.
 
 A compressed batch can grow a thousandfold when it is converted to the topic's codec, and request memory does not cover
-the result. A request that converts such batches in an executor therefore holds a slot until all are appended.
+the result. A request whose batches grow that way in an executor therefore holds a slot until all are appended. Most
+conversions between codecs do not grow a batch. They take no slot, so they can use all cores, and they do not delay
+other requests while they wait for a disk.
 
 See KafkaApis.handleProduceRequest.
 """
@@ -88,6 +90,7 @@ INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 MAX_EXECUTOR_CALL_NS: Final = 250_000_000
 MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
+MAX_GROWTH_WITHOUT_SLOT: Final = 2
 MIN_CPU_POOL_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
 
@@ -167,7 +170,7 @@ class ProduceApi:
         internal_topics: Topics that ordinary clients may not write to.
         clock: Time source for timestamp validation and time slices.
         on_rejected: Called with the context, a rejected batch, its records and the reason. Returns the error to report.
-        recompression_slots: Limits the requests that hold recompressed batches.
+        recompression_slots: Limits the requests that hold batches which recompression has enlarged.
     """
 
     def __init__(
@@ -419,15 +422,14 @@ class ProduceApi:
         progress.appends = [append for append in appends if append.batch.error is None]
 
     async def _validate_in_executor(self, progress: _Progress) -> None:
-        """Validate at least the next batch."""
+        """Validate at least the next batch, or acquire the slot that it needs."""
         appends = progress.appends[progress.position :]
         version, tenant = progress.context.api_version, progress.context.tenant
-        if not progress.has_slot and any(map(_is_recompressed, appends)):
-            await self._recompression_slots.acquire(tenant)
-            progress.has_slot = True
-        await self._executors.run_cpu(partial(self._validate_all, appends, version), tenant)
         first = appends[0]
-        if first.validation is not None:
+        if first.config.compression_type == "uncompressed":  # the batch will grow, so do not decompress it twice
+            await self._acquire_slot(progress, first)
+        await self._executors.run_cpu(partial(self._validate_all, appends, version, progress.has_slot), tenant)
+        if first.validation is not None or await self._acquire_slot(progress, first):
             return
         if first.batch.topic_name in self._internal_topics:  # coordinators load their records on the event loop
             first.validation = InvalidRecord("Record batch expands too much for an internal topic")
@@ -436,15 +438,27 @@ class ProduceApi:
                 partial(_try_validate, first, version, self._now_ms(), inline=False), tenant
             )
 
-    def _validate_all(self, appends: list[_Append], version: int) -> None:
-        """Validate batches in the CPU pool, while their handler waits, until one is too expensive for it."""
+    async def _acquire_slot(self, progress: _Progress, append: _Append) -> bool:
+        """Wait for a slot if the batch is recompressed and the request has none. Return whether one was acquired."""
+        if progress.has_slot or not _is_recompressed(append):
+            return False
+        await self._recompression_slots.acquire(progress.context.tenant)
+        progress.has_slot = True
+        return True
+
+    def _validate_all(self, appends: list[_Append], version: int, has_slot: bool) -> None:
+        """Validate batches in the CPU pool, while their handler waits, until one is too expensive or needs a slot."""
         deadline_ns = self._monotonic_ns() + MAX_EXECUTOR_CALL_NS
         recompressed_bytes = 0
         for append in appends:
             if not _try_validate(append, version, self._now_ms(), inline=False, pooled=True):
                 return
             if isinstance(append.validation, ValidatedBatch) and append.validation.buffer is not None:
-                recompressed_bytes += len(append.validation.buffer)
+                size = len(append.validation.buffer)
+                if not has_slot and size > MAX_GROWTH_WITHOUT_SLOT * len(append.records) and _is_recompressed(append):
+                    append.validation = None
+                    return
+                recompressed_bytes += size
             if recompressed_bytes >= MAX_RECOMPRESSED_BYTES or self._monotonic_ns() >= deadline_ns:
                 return
 

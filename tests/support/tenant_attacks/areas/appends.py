@@ -30,7 +30,8 @@ def fill_tail_caches(attacker: Tenant, maximum: int) -> None:
 
 @AREA.attack("recompressed.requests", evidence=Evidence.SLOTS)
 def recompress_at_the_highest_level(attacker: Tenant, maximum: int) -> None:
-    topic = attacker.create_topic(1, configs={"compression.type": "zstd", "compression.zstd.level": "22"})
-    batch = build_batch(bytes(random.Random(0).choices(b"ab", k=BATCH_BYTES)), codec=batches.GZIP)
+    topic = attacker.create_topic(1, configs={"compression.type": "gzip", "compression.gzip.level": "9"})
+    part = random.Random(0).randbytes(20_000).hex().encode()  # gzip cannot refer back this far, so the batch grows
+    batch = build_batch(30 * part, codec=batches.ZSTD)
     for _ in range(maximum + 1):
         attacker.repeat(partial(attacker.connect().append, topic, batch))

@@ -144,10 +144,14 @@ async def test_tail_caches_of_the_heaviest_tenant_are_evicted(gated: GatedProduc
     assert limit.used == 0
 
 
-async def test_recompressed_request_keeps_its_slot_until_it_is_appended(gated: GatedProduceHarness) -> None:
-    paused, other = (gated.host.create(topic, config=LogConfig(compression_type="uncompressed")) for topic in "ab")
+@pytest.mark.parametrize(("target", "grows"), [("uncompressed", True), ("snappy", True), ("gzip", False)])
+async def test_only_a_request_that_recompression_enlarges_keeps_a_slot_until_it_is_appended(
+    gated: GatedProduceHarness, target: str, grows: bool
+) -> None:
+    paused, other = (gated.host.create(topic, config=LogConfig(compression_type=target)) for topic in "ab")
     paused.durability.pause_appends()
-    batch = build_batch([(b"k", bytes(100_000))], timestamp=NOW_MS, codec=CompressionType.ZSTD)
+    value = bytes(range(256)) + bytes(100_000)
+    batch = build_batch([(b"k", value)], timestamp=NOW_MS, codec=CompressionType.ZSTD)
 
     async def run_cpu(call, tenant):
         return call()
@@ -155,7 +159,7 @@ async def test_recompressed_request_keeps_its_slot_until_it_is_appended(gated: G
     gated.executors.run_cpu = run_cpu
     first, second = gated.send("a", batch=batch), gated.send("b", batch=batch)
     await settle()
-    assert (gated.recompressions.used, other.log.log_end_offset) == (1, 0)
+    assert (gated.recompressions.used, other.log.log_end_offset) == ((1, 0) if grows else (0, 1))
     paused.durability.resume_appends()
     assert (await first, await second, gated.recompressions.used) == ([(0, 0)], [(0, 0)], 0)
 
