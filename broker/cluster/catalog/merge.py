@@ -209,10 +209,9 @@ class SegmentMerger:
             return []
         log, segments = owned.partition.log, list(owned.remote)
         limit = log.stats.small_segments
-        if len(segments) <= GUARANTEED_SEGMENTS or limit.check(log.tp.topic, log.count_small_segments()):
-            plan = partial(plan_merges, segments, log.config, self._overdue_ids, self.damaged_ids)
-        else:
-            plan = partial(plan_merges, segments, UNRESTRICTED_CONFIG, (), self.damaged_ids)
+        is_within_limit = len(segments) <= GUARANTEED_SEGMENTS or limit.check(log.tp.topic, log.count_small_segments())
+        config = log.config if is_within_limit else UNRESTRICTED_CONFIG
+        plan = partial(plan_merges, segments, config, self._overdue_ids, self.damaged_ids)
         return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:

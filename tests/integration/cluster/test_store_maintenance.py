@@ -125,6 +125,17 @@ async def test_the_segment_limit_overrides_a_config_that_prevents_merges(
     assert await node.read_all(await node.open(config=CONFIG)) == content
 
 
+async def test_old_segments_leave_their_shared_packs_at_the_segment_limit(take_over: TakeOver, monkeypatch) -> None:
+    node = await take_over()
+    owned, other = await node.open("first", CONFIG), await node.open("second", CONFIG)
+    await add_segments(node, [owned, other], 3)
+    owned.partition.log.stats.small_segments = SegmentLimit(ResourceLimit("segments", 0))
+    await query(node, "UPDATE odradek.objects SET registered_at = now() - interval '25 hours'")
+    monkeypatch.setattr("odradek.broker.cluster.catalog.merge.GUARANTEED_SEGMENTS", 0)
+    await SegmentMerger(node.context).run_once()
+    assert (len(owned.remote), len(other.remote)) == (1, 1)
+
+
 async def test_outputs_share_a_pack_until_they_are_old(take_over: TakeOver) -> None:
     node = await take_over()
     first, second = await node.open("first", CONFIG), await node.open("second", CONFIG)
