@@ -50,6 +50,7 @@ from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, P
 from odradek.storage.producers.tenants import save_tenants
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import DamagedRange
+from odradek.storage.segment.indexes import TIME_ENTRY
 from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.segment.segment import LogSegment
@@ -821,8 +822,12 @@ class PartitionLog:
     def _close(self) -> None:
         state = self._state
         self.direct_writes.drain()
+        state.segments.active.write_final_time_entry()
+        # Kafka resizes the active segment's indexes to segment.index.bytes, and fails to start if they do not fit.
+        if TIME_ENTRY.size <= state.config.segment_index_bytes < state.segments.active.largest_index_bytes:
+            self.durability.set_callbacks(on_rolled=lambda: None, on_writeback_due=lambda: None)  # any thread may close
+            roll(state, state.offsets.log_end_offset)
         active = state.segments.active
-        active.write_final_time_entry()
         if state.epochs.needs_save_on_close(state.offsets.log_end_offset):
             state.epochs.plan_save().run()
             state.is_dir_dirty = True

@@ -340,6 +340,11 @@ class LogSegment:
             self._update_index_full()
         return True
 
+    @property
+    def largest_index_bytes(self) -> int:
+        """The size of the entries of the offset index or the time index, whichever is larger. Both must be loaded."""
+        return max(self.offset_index.file.count * OFFSET_ENTRY.size, self.time_index.file.count * TIME_ENTRY.size)
+
     def start_writeback_window(self) -> None:
         """Make the next background fsync (writeback) due after another `writeback_window_bytes` are appended.
 

@@ -170,3 +170,20 @@ def test_mirror_maker_config_copies_records_and_group_offsets(
                 process.kill()
         assert batches.parse_records(target.fetch_all("orders")) == batches.parse_records(source.fetch_all("orders"))
         assert describe_configs(target, "orders", "cleanup.policy")["cleanup.policy"][0] == "compact"
+
+
+def test_kafka_opens_a_log_whose_index_grew_at_the_segment_limit(switch_broker: BrokerSwitcher) -> None:
+    broker = switch_broker(BrokerProcess)
+    with connect(broker) as client:
+        client.create_topic("t", segment_index_bytes="24", index_interval_bytes="0", retention_ms="-1")
+        no_segments = [("odradek.max.small.segments", SET, "0")]
+        assert incremental_alter_configs(client, "", no_segments, resource_type=BROKER).error_code == 0
+        for _ in range(20):
+            client.append("t", batches.from_values("v"))
+        records = client.fetch_all("t")
+    broker.stop()
+
+    with connect(switch_broker(KafkaProcess)) as client:
+        client.wait_for_topic("t", 1)
+        assert client.fetch_all("t") == records
+        assert client.append("t", batches.from_values("v")) == 20

@@ -48,11 +48,12 @@ def test_a_log_at_the_limit_keeps_all_records_in_its_active_segment(open_log, op
         log.close_without_flush()
     log = open_log(clean=is_clean, stats=limit_to(limit), **options)
     append_spaced(log, 1)
-    assert (log.count_small_segments(), read_base_offsets(log)) == (3, list(range(1201)))
+    is_rolled_on_close = is_clean and "segment_index_bytes" in options
+    assert (log.count_small_segments(), read_base_offsets(log)) == (3 + is_rolled_on_close, list(range(1201)))
     assert offset_for_timestamp(log, NOW + 9995, max_offset=1201).offset == 1000
     limit.resize(-1)
     append_spaced(log, 600 if "segment_index_bytes" in options else 1)  # the extended index must fill first
-    assert log.segment_count > 4
+    assert log.segment_count > 4 + is_rolled_on_close
     log.close()
 
 
