@@ -333,7 +333,7 @@ class PartitionLog:
         return len(self._state.segments)
 
     def count_small_segments(self) -> int:
-        """Return this log's usage of the `SegmentLimit`. Scans the local segments."""
+        """Return this log's usage of the `SegmentLimit`."""
         return self._state.count_small_segments()
 
     @property

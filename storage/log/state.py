@@ -187,7 +187,7 @@ class LogState(LocalLog):
 
     def count_small_segments(self) -> int:
         """Return the number of sealed and remote segments that exceed one per SMALL_SEGMENT_BYTES of their data."""
-        count, size = len(self.segments) - 1, self.segments.size_bytes() - self.segments.active.size
+        count, size = len(self.segments) - 1, self.segments.sealed_bytes()
         if self.remote is not None:
             count += len(self.remote) // REMOTE_SEGMENTS_PER_SEGMENT
             size += self.remote.size_bytes

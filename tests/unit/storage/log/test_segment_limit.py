@@ -79,6 +79,16 @@ def test_large_segments_roll_at_the_limit_and_do_not_count(open_log):
     log.close()
 
 
+@pytest.mark.pure
+def test_appends_at_the_limit_do_not_scan_the_segments(open_log, monkeypatch):
+    log = open_log(stats=limit_to(ResourceLimit("segments", 30)), segment_ms=1)
+    append_spaced(log, 5)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(log.state.segments), "size_bytes", lambda segments: pytest.fail("scanned"))
+        append_spaced(log, 5)
+    log.close()
+
+
 def test_a_failed_roll_is_repeated_at_the_limit(open_log, monkeypatch):
     def fail(*args: object, **options: object) -> None:
         raise OSError(errno.EMFILE, "too many open files")
