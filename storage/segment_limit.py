@@ -16,6 +16,8 @@ SMALL_SEGMENT_BYTES: Final = 32 * 1024 * 1024
 """A segment is small if it has fewer bytes."""
 REMOTE_SEGMENTS_PER_SEGMENT: Final = 4
 """A remote segment takes about a quarter of the memory of a local one."""
+MIN_SEGMENTS_PER_LOG: Final = 2
+"""Compaction leaves one sealed segment, and must be able to get another one to make progress."""
 
 
 class SegmentLimit:
@@ -23,8 +25,9 @@ class SegmentLimit:
 
     A log's segments count towards the tenant of its topic. Two further rules apply to each log:
 
-    1. It may always have an equal part of a tenth of the limit. One tenant often creates the topics of all
-       applications, and the logs with few segments should keep rolling when another one has used that tenant's share.
+    1. It may always have an equal part of a tenth of the limit, and at least MIN_SEGMENTS_PER_LOG. One tenant often
+       creates the topics of all applications. Retention and compaction must continue in the logs with few segments
+       when another log has used that tenant's share.
     2. It may never have more than a tenth of the limit, because some operations scan all segments of a log.
 
     Args:
@@ -50,7 +53,8 @@ class SegmentLimit:
         """Return whether a log of this topic that has `count` small segments may get another. If not, record a hit."""
         limit, tenant = self._limit, self._find_tenant(topic)
         tenth = limit.maximum // 10
-        if count < tenth // max(self._count_logs(), 1) or (count < tenth and limit.available(tenant) > 0):
+        guaranteed = max(tenth // max(self._count_logs(), 1), MIN_SEGMENTS_PER_LOG)
+        if count < tenth and (count < guaranteed or limit.available(tenant) > 0):
             return True
         limit.record_hit(tenant)
         return False

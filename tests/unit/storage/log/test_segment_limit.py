@@ -57,7 +57,7 @@ def test_a_log_at_the_limit_keeps_all_records_in_its_active_segment(open_log, op
     log.close()
 
 
-@pytest.mark.parametrize(("held", "log_count", "expected"), [(0, 50, 100), (880, 50, 20), (900, 50, 2), (900, 500, 0)])
+@pytest.mark.parametrize(("held", "log_count", "expected"), [(0, 50, 100), (880, 50, 20), (900, 50, 2), (900, 500, 2)])
 def test_a_log_gets_its_tenants_share_but_at_most_a_tenth_and_at_least_an_equal_part(
     open_log, held, log_count, expected
 ):
@@ -66,6 +66,18 @@ def test_a_log_gets_its_tenants_share_but_at_most_a_tenth_and_at_least_an_equal_
     log = open_log(stats=limit_to(limit, log_count), segment_ms=1)
     append_spaced(log, 110)
     assert log.count_small_segments() == expected
+    log.close()
+
+
+def test_compaction_continues_on_a_broker_with_many_logs_whose_tenant_is_at_the_limit(open_log, fs, clock):
+    limit = ResourceLimit("segments", 100_000)
+    limit.add(90_000, "owner")
+    log = open_log(stats=limit_to(limit, 20_000), segment_ms=1, cleanup_policy=frozenset({"compact"}))
+    for offset in range(10):
+        log.append(build_batch([(b"key", b"value", (), NOW + 10 * offset)]), leader_epoch=0)
+        log.advance_high_watermark(offset + 1)
+        clean(log, fs, clock)
+    assert read_base_offsets(log) == [8, 9]
     log.close()
 
 
