@@ -19,7 +19,7 @@ from odradek.storage.segment.quarantine import QUARANTINE_DIR
 logger = logging.getLogger(__name__)
 
 MAX_DELAYED_FILES = 100_000
-"""Beyond this many files, the earliest are due immediately, so that a long delay cannot exhaust memory."""
+"""Beyond this many files, those with the latest deadlines are due now, so that a long delay cannot exhaust memory."""
 
 
 class FileDeletionQueue:
@@ -46,11 +46,15 @@ class FileDeletionQueue:
             now_ms: Current time on the monotonic clock, in milliseconds.
 
         Returns:
-            The paths that the caller must unlink, earliest deadline first.
+            The paths that the caller must unlink. The overdue ones are first, in the order of their deadlines.
         """
         due: list[str] = []
-        while self._pending and (self._pending[0][0] <= now_ms or self._file_count - len(due) > MAX_DELAYED_FILES):
+        while self._pending and self._pending[0][0] <= now_ms:
             due += heappop(self._pending)[2]
+        if self._file_count - len(due) > MAX_DELAYED_FILES:
+            self._pending.sort()  # a sorted list is also a heap
+            while self._file_count - len(due) > MAX_DELAYED_FILES:
+                due += self._pending.pop()[2]
         self._file_count -= len(due)
         return due
 

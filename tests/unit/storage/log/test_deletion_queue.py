@@ -19,12 +19,12 @@ def test_due_files_are_returned_in_deadline_order():
     assert deletions.next_due_ms() is None
 
 
-def test_earliest_files_are_due_when_the_queue_is_too_long():
+def test_the_longest_delay_is_shortened_when_the_queue_is_too_long():
     deletions = FileDeletionQueue()
-    deletions.schedule(300, ["late"] * (MAX_DELAYED_FILES - 1))
-    deletions.schedule(200, ["b"])
+    deletions.schedule(300, ["late"])
+    deletions.schedule(200, ["b"] * (MAX_DELAYED_FILES - 1))
     deletions.schedule(100, ["a"])
-    assert deletions.pop_due(0) == ["a"]
+    assert deletions.pop_due(0) == ["late"]
     assert (deletions.pop_due(0), len(deletions)) == ([], MAX_DELAYED_FILES)
 
 
