@@ -7,7 +7,8 @@ Source: Kafka's TransactionIndex.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from struct import Struct
 from typing import NamedTuple
@@ -19,6 +20,8 @@ from odradek.storage.segment.open_files import OpenSegmentHandle
 
 ENTRY = Struct(">hqqqq")
 VERSION = 0
+CHUNK_BYTES = 1024 * ENTRY.size
+"""The size of the reads of a lookup."""
 
 
 class AbortedTxn(NamedTuple):
@@ -48,7 +51,7 @@ def decode_aborted_txns(data: bytes) -> list[AbortedTxn]:
 
 
 class TransactionIndex:
-    """The aborted transactions of a segment. The file is small, so it is read in full and not cached.
+    """The aborted transactions of a segment. The file is not cached.
 
     Args:
         fs: The file system that holds the log.
@@ -119,12 +122,8 @@ class TransactionIndex:
         Raises:
             CorruptIndex: An entry has an unknown version.
         """
-        if self.size == 0:
-            return []
-        data = self.read_bytes()
-        complete_bytes = len(data) - len(data) % ENTRY.size
         transactions = []
-        for version, *fields in ENTRY.iter_unpack(data[:complete_bytes]):
+        for version, *fields in self._read_entries(0, self.size):
             if version != VERSION:
                 raise CorruptIndex(self.path, f"unknown entry version {version}")
             transactions.append(AbortedTxn(*fields))
@@ -132,11 +131,17 @@ class TransactionIndex:
 
     def read_bytes(self) -> bytes:
         """Return the bytes of the file."""
-        return (
-            self._open(create=False).read_at(self.size - len(self._unwritten), 0) + self._unwritten
-            if self.size
-            else b""
-        )
+        return self._read(0, self.size)
+
+    def _read(self, start: int, end: int) -> bytes:
+        """Return a range of the index, including the entries that have not been written yet."""
+        written = self.size - len(self._unwritten)
+        data = self._open(create=False).read_at(min(end, written) - start, start) if start < written else b""
+        return data + self._unwritten[max(start - written, 0) : max(end - written, 0)]
+
+    def _read_entries(self, start: int, size: int) -> Iterator[tuple[int, int, int, int, int]]:
+        data = self._read(start, start + size)
+        return ENTRY.iter_unpack(data[: len(data) - len(data) % ENTRY.size])
 
     def collect_aborted(self, start_offset: int, upper_bound: int) -> tuple[list[AbortedTxn], bool]:
         """Find the aborted transactions that overlap an offset range.
@@ -148,12 +153,25 @@ class TransactionIndex:
         Returns:
             The matching entries, and True if later segments cannot contain any more.
         """
+        if not self.size:
+            return [], False
         aborted = []
-        for txn in self.entries():
-            if txn.last_offset >= start_offset and txn.first_offset < upper_bound:
-                aborted.append(txn)
-            if txn.last_stable_offset >= upper_bound:
-                return aborted, True
+        chunks = range(0, self.size, CHUNK_BYTES)
+
+        def is_reached(chunk: int) -> bool:
+            """Return whether the last marker before a chunk is at or after the start offset."""
+            return all(fields[3] >= start_offset for fields in self._read_entries(chunk - ENTRY.size, ENTRY.size))
+
+        for chunk in chunks[bisect_left(chunks[1:], True, key=is_reached) :]:
+            for version, producer_id, first_offset, last_offset, stable_offset in self._read_entries(
+                chunk, CHUNK_BYTES
+            ):
+                if version != VERSION:
+                    raise CorruptIndex(self.path, f"unknown entry version {version}")
+                if first_offset < upper_bound and last_offset >= start_offset:
+                    aborted.append(AbortedTxn(producer_id, first_offset, last_offset, stable_offset))
+                if stable_offset >= upper_bound:
+                    return aborted, True
         return aborted, False
 
     def truncate_to(self, offset: int) -> None:

@@ -5,7 +5,7 @@ import pytest
 
 from odradek.storage.errors import CorruptIndex
 from odradek.storage.segment.indexes import MAX_BUFFERED_ENTRIES, OffsetIndex, TimeIndex
-from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex
+from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex, encode_aborted_txns
 from tests.support.sim.faulty_fs import FaultyFS
 
 
@@ -235,3 +235,21 @@ def test_truncation_includes_buffered_entries(fs, tmp_path):
     index.append(10, 1000)
     index.file.replace(b"\0\0\0\1\0\0\0\2")
     assert index.entry(0) == (1, 2)
+
+
+@pytest.mark.parametrize("start_offset", [0, 2047, 2048, 2049, 20_000, 39_999, 40_000])
+@pytest.mark.parametrize("count", [1, 3000])
+def test_txn_index_lookup_reads_only_a_part_of_a_large_file(fs, tmp_path, monkeypatch, start_offset, count):
+    transactions = [AbortedTxn(offset, offset, offset + 1, offset + 2) for offset in range(0, 40_000, 2)]
+    data = encode_aborted_txns(transactions[:-1])
+    (tmp_path / "a.txnindex").write_bytes(data)
+    index = TransactionIndex(fs, str(tmp_path / "a.txnindex"), 0)
+    index.load(len(data))
+    index.append(transactions[-1])
+    file_class, sizes = type(index.prepare_flush()), []
+    read_at = file_class.read_at
+    monkeypatch.setattr(file_class, "read_at", lambda file, size, at: sizes.append(size) or read_at(file, size, at))
+    upper_bound = start_offset + count
+    expected = [txn for txn in transactions if txn.last_offset >= start_offset and txn.first_offset < upper_bound]
+    assert index.collect_aborted(start_offset, upper_bound) == (expected, upper_bound <= 40_000)
+    assert 0 < sum(sizes) < len(data) // 4
