@@ -17,6 +17,8 @@ from odradek.broker.security.jwks import JwksCache
 MAX_TOKEN_LENGTH = 64 * 1024
 MAX_KEYS_PER_TOKEN = 4
 """Together these bound the time that a token takes on the event loop. A token without a `kid` matches several keys."""
+MAX_SUBJECT_LENGTH = 1024
+"""Each connection holds its principal, and records store it. OpenID Connect allows 255 characters."""
 MIN_RSA_KEY_BITS = 2048
 MAX_EXPIRY_S = 2**32
 """Later expiry times are reduced to this, because clients convert the session lifetime to 64-bit nanoseconds."""
@@ -148,5 +150,7 @@ def _build_identity(claims: Mapping[str, Any], subject_claim: str) -> Identity:
     subject = claims.get(subject_claim)
     if not isinstance(subject, str) or not subject.strip():
         raise AuthenticationError("the token has no subject")
+    if len(subject) > MAX_SUBJECT_LENGTH:
+        raise AuthenticationError("the token's subject is too long")
     subject.encode()  # JSON can express unpaired surrogates, which cannot be logged or stored
     return Identity(subject, OAUTHBEARER, int(min(claims["exp"], MAX_EXPIRY_S) * 1000))

@@ -129,6 +129,7 @@ INVALID_TOKENS: dict[str, Callable[[], str]] = {
     "other audience": lambda: sign(aud="kafk"),
     "no audience": lambda: sign(aud=None),
     "no subject": lambda: sign(sub=None),
+    "long subject": lambda: sign(sub="a" * 1025),
     "blank subject": lambda: sign(sub=" "),
     "numeric subject": lambda: sign(sub=1),
     "unencodable subject": lambda: sign(sub="\ud800"),
