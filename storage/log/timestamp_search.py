@@ -48,6 +48,8 @@ UNKNOWN_TIMESTAMP = -1
 """Reported for v0 records, which have no timestamp, and for a producer timestamp of 0."""
 
 _MAX_POOLED_RECORDS = 10_000
+_MAX_MATCHING_SEGMENTS = 100
+"""A search captures only this many segments whose largest timestamp is known to match. Kafka searches only one."""
 _Match = tuple[int, int] | None
 
 
@@ -419,11 +421,13 @@ def plan_timestamp_search(state: LogState, timestamp: int, max_offset: int) -> T
         The search, or None if no record can match.
     """
     start_offset = state.offsets.log_start_offset
-    segments = [
-        segment
-        for segment in state.segments.overlapping(start_offset, max_offset)
-        if segment.may_contain_timestamp(timestamp)
-    ]
+    segments, match_count = [], 0
+    for segment in state.segments.from_offset(start_offset):
+        if segment.base_offset >= max_offset or match_count == _MAX_MATCHING_SEGMENTS:
+            break
+        if segment.may_contain_timestamp(timestamp):
+            segments.append(segment)
+            match_count += segment.is_largest_timestamp_known and not segment.damage
     return (
         TimestampSearch(state, segments, timestamp, start_offset=start_offset, max_offset=max_offset)
         if segments

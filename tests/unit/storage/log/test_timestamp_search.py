@@ -10,8 +10,17 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
+from odradek.storage.segment.snapshots import LogSnapshot
 from odradek.storage.types import AppendOrigin
-from tests.support.sim.logs import NOW, append, batch, batch_headers, offset_for_timestamp, offset_of_max_timestamp
+from tests.support.sim.logs import (
+    NOW,
+    append,
+    batch,
+    batch_headers,
+    fill,
+    offset_for_timestamp,
+    offset_of_max_timestamp,
+)
 
 WINDOWS = (1, 61, 128, 4096, 64 * 1024, 100 << 20)
 BATCH_SIZE = len(batch())
@@ -319,3 +328,15 @@ def test_search_handles_offset_gaps(open_log):
         log.append(data, leader_epoch=0, origin=AppendOrigin.REPLICATION)
     log.advance_high_watermark(log.log_end_offset)
     assert [offset_for_timestamp(log, NOW + t, max_offset=32).offset for t in (0, 2, 5, 6, 9)] == [0, 9, 9, 31, 31]
+
+
+def test_search_does_not_capture_all_later_segments(open_log, monkeypatch):
+    log, counts = open_log(segment_ms=1), []
+    fill(log, range(NOW, NOW + 1500, 10))
+    monkeypatch.setattr(
+        "odradek.storage.log.timestamp_search.LogSnapshot",
+        lambda state, segments: counts.append(len(segments)) or LogSnapshot(state, segments),
+    )
+    for offset in (0, 20, 149):
+        assert offset_for_timestamp(log, NOW + 10 * offset, max_offset=150).offset == offset
+    assert max(counts) < log.segment_count - 40
