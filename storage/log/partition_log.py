@@ -472,14 +472,17 @@ class PartitionLog:
         return [(segment.log.path, damage) for segment in self._state.segments for damage in segment.damage]
 
     def plan_checks(self, should_check: Callable[[LogSegment], bool]) -> Iterator[SegmentCheck]:
-        """Yield checks of the sealed segments, oldest first.
+        """Yield checks of the sealed segments that are still part of the log, oldest first.
 
         Args:
             should_check: Selects the segments. It is called just before each check is created.
         """
-        for segment in self._state.segments:
+        state = self._state
+        for segment in state.segments:
+            if state.is_closed or state.segments.floor(segment.base_offset) is not segment:
+                continue  # the caller would discard each check without yielding to the event loop
             if not segment.is_active and not segment.has_pending_writes and should_check(segment):
-                yield SegmentCheck(self._state, segment)
+                yield SegmentCheck(state, segment)
 
     def plan_timestamp_search(self, timestamp: int, *, max_offset: int) -> TimestampSearch | None:
         """Plan a search for the first record at or after a timestamp.

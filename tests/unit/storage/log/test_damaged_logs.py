@@ -729,3 +729,13 @@ def test_gap_that_compaction_left_in_a_transaction_is_no_damage(open_log, file, 
     for path in list(file(0).parent.glob("*.snapshot")):
         path.unlink()
     assert aborted_at(open_log(cleaner_offset=4), 0) == []  # the cleanup policy has changed
+
+
+@pytest.mark.parametrize("remove", [PartitionLog.close_without_flush, lambda log: log.truncate_to(5)])
+def test_no_checks_are_planned_for_segments_that_were_removed_meanwhile(open_log, remove):
+    log = open_log(**CONFIG)
+    fill(log, range(NOW, NOW + 45))
+    checks = log.plan_checks(lambda segment: True)
+    next(checks)
+    remove(log)
+    assert not list(checks)
