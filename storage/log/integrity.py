@@ -42,6 +42,8 @@ from odradek.storage.stats import LoadProgress
 
 MAX_INLINE_CHECK_BYTES: Final = 1 << 16
 """A segment up to this size is checked in the calling thread, which costs about as much as loading its indexes."""
+MAX_INLINE_CHECKS: Final = 2
+"""Per operation. Planning a check can take time in proportion to the number of segments."""
 _MAX_LOGGED_RANGES: Final = 20
 _RESTORED_BYTES: Final = 128  # covers the fields outside the CRC, and a whole transaction marker
 
@@ -266,17 +268,22 @@ class SegmentCheck:
         return True
 
 
-def ensure_trusted(state: LogState, segments: Iterable[LogSegment]) -> bool:
-    """Return whether all `segments` are trusted. If not, a background check has been requested; try again after it."""
+def ensure_trusted(state: LogState, segments: Iterable[LogSegment], check_count: int = 0) -> bool:
+    """Return whether all `segments` are trusted. If not, a background check has been requested; try again after it.
+
+    `check_count` is the number of segments that the caller's operation has already had checked.
+    """
     request_check, is_trusted, inline_bytes = state.stats.request_check, True, 0
     for segment in segments:
         if segment.is_trusted:
             continue
         inline_bytes += segment.size
+        check_count += 1
         if request_check is None:
             SegmentCheck(state, segment).run()
         elif (
             segment.is_check_requested
+            or check_count > MAX_INLINE_CHECKS
             or inline_bytes > MAX_INLINE_CHECK_BYTES
             or not SegmentCheck(state, segment).run_unless_damaged()
         ):

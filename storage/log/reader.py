@@ -178,12 +178,15 @@ class LogReader:
         state = self._state
         aborted: list[AbortedTxn] = []
         state.ensure_local(start_offset)
+        check_count = 0
         may_be_open = True  # a transaction of the range may continue in the next segment
         for segment in state.segments.from_offset(start_offset):
             may_be_open = may_be_open or segment.base_offset < upper_bound
             needs_check = segment.txn_index.size > 0 or (may_be_open and state.stats.had_transactions)
-            if needs_check and not segment.is_trusted and not ensure_trusted(state, [segment]):
-                raise CheckPending(segment.txn_index.path)
+            if needs_check and not segment.is_trusted:
+                if not ensure_trusted(state, [segment], check_count):
+                    raise CheckPending(segment.txn_index.path)
+                check_count += 1
             if may_be_open and segment.open_txns is not None:
                 may_be_open = any(first_offset < upper_bound for _, first_offset in segment.open_txns)
             transactions, is_complete = segment.txn_index.collect_aborted(start_offset, upper_bound)

@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -739,3 +740,25 @@ def test_no_checks_are_planned_for_segments_that_were_removed_meanwhile(open_log
     next(checks)
     remove(log)
     assert not list(checks)
+
+
+@pytest.mark.parametrize("reader", ["fetch", "cleaner"])
+def test_many_small_segments_are_checked_in_the_background(open_log, reader):
+    log = open_log()
+    for producer_id in range(10):
+        append(log, producer_id=producer_id, producer_epoch=0, base_sequence=0, is_transactional=True)
+    for producer_id in reversed(range(10)):
+        append_marker(log, producer_id, is_abort=True)
+        log.roll()
+    log.close()
+    stats = StorageStats()
+    stats.request_check = lambda tp: None
+    log = open_log(clean=True, high_watermark=20, stats=stats)
+    with pytest.raises(CheckPending):
+        aborted_at(log, 0) if reader == "fetch" else log.compaction.compute_dirty_range(None, NOW)
+    for _ in range(10):
+        for check in log.plan_checks(lambda segment: segment.is_check_requested):
+            check.run()
+        with suppress(CheckPending):
+            aborted_at(log, 0)
+    assert aborted_at(log, 0) == [(0, 0)]
