@@ -28,7 +28,8 @@ class SegmentLimit:
     1. It may always have an equal part of a tenth of the limit, and at least MIN_SEGMENTS_PER_LOG. One tenant often
        creates the topics of all applications. Retention and compaction must continue in the logs with few segments
        when another log has used that tenant's share.
-    2. It may never have more than a tenth of the limit, because some operations scan all segments of a log.
+    2. It may never have more than 2 % of the limit, because some operations, such as deleting the log, process all its
+       segments in one step of the event loop.
 
     Args:
         limit: The maximum and the usage, which the broker corrects periodically. None means no limit.
@@ -52,9 +53,8 @@ class SegmentLimit:
     def check(self, topic: str, count: int) -> bool:
         """Return whether a log of this topic that has `count` small segments may get another. If not, record a hit."""
         limit, tenant = self._limit, self._find_tenant(topic)
-        tenth = limit.maximum // 10
-        guaranteed = max(tenth // max(self._count_logs(), 1), MIN_SEGMENTS_PER_LOG)
-        if count < tenth and (count < guaranteed or limit.available(tenant) > 0):
+        guaranteed = max(limit.maximum // 10 // max(self._count_logs(), 1), MIN_SEGMENTS_PER_LOG)
+        if count < limit.maximum // 50 and (count < guaranteed or limit.available(tenant) > 0):
             return True
         limit.record_hit(tenant)
         return False

@@ -312,7 +312,7 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(-1),
         MEDIUM,
         "Maximum number of sealed segments beyond one per 32 MiB of a partition's data. Four remote segments count as "
-        "one, and one partition may use a tenth. At the limit, segments roll only when they have 32 MiB, which delays "
+        "one, and one partition may use 2 %. At the limit, segments roll only when they have 32 MiB, which delays "
         "retention and compaction. -1 means no limit.",
         CLUSTER_WIDE,
     ),

@@ -118,7 +118,7 @@ def test_restarts_give_a_tenant_no_new_share_of_the_producer_ids(broker_factory)
 
 
 def test_segments_count_towards_the_tenant_of_the_configs_also_after_a_restart(broker_factory):
-    broker = broker_factory({"odradek.max.small.segments": "100"})
+    broker = broker_factory({"odradek.max.small.segments": "500"})
     usage = 'odradek_limit_tenant_used{limit="odradek.max.small.segments",tenant="127.0.0.2"} 10\n'
     with connect(broker) as creator, connect(broker, "127.0.0.2") as heavy:
         creator.create_topic("t")

@@ -191,7 +191,7 @@ def test_remote_segments_count_towards_the_limit_that_postpones_the_roll_for_upl
     log = tier(tiered_log([NOW] * 8))
     append(log)
     assert (log.segment_count, log.count_small_segments()) == (1, 2)
-    for maximum, segment_count in ((20, 1), (30, 2)):
+    for maximum, segment_count in ((100, 1), (150, 2)):
         log.stats.small_segments = SegmentLimit(ResourceLimit("segments", maximum))
         run_retention(log, LATER)
         assert log.segment_count == segment_count

@@ -38,7 +38,7 @@ def append_spaced(log: PartitionLog, count: int) -> None:
 @pytest.mark.parametrize("options", ROLLING_CONFIGS)
 @pytest.mark.parametrize("is_clean", [True, False])
 def test_a_log_at_the_limit_keeps_all_records_in_its_active_segment(open_log, options, is_clean):
-    limit = ResourceLimit("segments", 30)
+    limit = ResourceLimit("segments", 150)
     log = open_log(stats=limit_to(limit), **options)
     append_spaced(log, 1200)
     assert (log.segment_count, limit.used_by_tenant, limit.last_hit_tenant) == (4, {"owner": 3}, "owner")
@@ -57,14 +57,14 @@ def test_a_log_at_the_limit_keeps_all_records_in_its_active_segment(open_log, op
     log.close()
 
 
-@pytest.mark.parametrize(("held", "log_count", "expected"), [(0, 50, 100), (880, 50, 20), (900, 50, 2), (900, 500, 2)])
-def test_a_log_gets_its_tenants_share_but_at_most_a_tenth_and_at_least_an_equal_part(
+@pytest.mark.parametrize(("held", "log_count", "expected"), [(0, 50, 20), (890, 50, 10), (900, 20, 5), (900, 500, 2)])
+def test_a_log_gets_its_tenants_share_but_at_most_2_percent_and_at_least_an_equal_part(
     open_log, held, log_count, expected
 ):
     limit = ResourceLimit("segments", 1000)
     limit.add(held, "owner")
     log = open_log(stats=limit_to(limit, log_count), segment_ms=1)
-    append_spaced(log, 110)
+    append_spaced(log, 30)
     assert log.count_small_segments() == expected
     log.close()
 
@@ -93,7 +93,7 @@ def test_large_segments_roll_at_the_limit_and_do_not_count(open_log):
 
 @pytest.mark.pure
 def test_appends_at_the_limit_do_not_scan_the_segments(open_log, monkeypatch):
-    log = open_log(stats=limit_to(ResourceLimit("segments", 30)), segment_ms=1)
+    log = open_log(stats=limit_to(ResourceLimit("segments", 150)), segment_ms=1)
     append_spaced(log, 5)
     with monkeypatch.context() as patch:
         patch.setattr(type(log.state.segments), "size_bytes", lambda segments: pytest.fail("scanned"))
