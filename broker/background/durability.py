@@ -3,7 +3,8 @@
 DurabilityManager is the entry point. It combines four operations:
 
 - A flush fsyncs a log's files and advances its recovery point.
-- A direct write uses O_DIRECT to write the appends that a preallocated log still holds in memory.
+- A direct write uses O_DIRECT to write the appends that a preallocated log still holds in memory. The write
+  of a very large batch to any other log is scheduled in the same way.
 - A writeback syncs a `.log` file ahead of the next flush, so that dirty pages do not accumulate.
 - An eviction removes synced data from the page cache when the broker-wide limit (PageCacheBudget) is exceeded.
 

@@ -4,7 +4,7 @@ An append is acknowledged once the partition's `Acknowledgement` has released it
 
 - It requires a flush.
 - It has `preallocate=true`. Such a topic buffers appends in memory and writes them in the background with direct I/O (a
-  direct write).
+  direct write). Other topics use the same mechanism, with buffered I/O, for a very large batch.
 
 The start of an append is delayed in two cases:
 
@@ -41,6 +41,7 @@ from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 
 _PAUSE_BACKPRESSURE: Final = "backpressure"
+_PAUSE_UNWRITTEN: Final = "unwritten appends"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
 MAX_EXCESS_WAIT_S: Final = 0.05
@@ -290,9 +291,13 @@ class PartitionDurability(Generic[P_contra]):
         if self._write_barrier is None:
             self._write_barrier = DurabilityBarrier()
         self._write_barrier.hold(base_offset, end_offset)
-        if self._log.direct_writes.unwritten_bytes > MAX_UNWRITTEN_BYTES:
-            self.pause_appends()
+        if self._has_write_backlog():
+            self._pause(_PAUSE_UNWRITTEN)
         self._background_io.start_direct_write(self._partition)
+
+    def _has_write_backlog(self) -> bool:
+        """Return whether appends must pause. A buffered log must drain fully to return to synchronous writes."""
+        return self._log.direct_writes.unwritten_bytes > (MAX_UNWRITTEN_BYTES if self._log.config.preallocate else 0)
 
     def is_awaiting_disk(self, end_offset: int) -> bool:
         """Return whether the append ending at `end_offset` (exclusive) awaits a write, a flush or a commit."""
@@ -352,8 +357,8 @@ class PartitionDurability(Generic[P_contra]):
         log = self._log
         if self._write_barrier is not None:
             self._write_barrier.release(log.direct_writes.written_end_offset)
-        if log.direct_writes.unwritten_bytes <= MAX_UNWRITTEN_BYTES:
-            self.resume_appends()
+        if not self._has_write_backlog():
+            self._resume(_PAUSE_UNWRITTEN)
         self._partition.on_disk_write_completed()
 
     @property
@@ -427,7 +432,7 @@ class PartitionDurability(Generic[P_contra]):
             self._partition.on_disk_write_completed()
 
     def pause_appends(self) -> None:
-        """Apply backpressure, because writeback or direct writes cannot keep up with the appends."""
+        """Apply backpressure, because writeback cannot keep up with the appends."""
         self._pause(_PAUSE_BACKPRESSURE)
 
     def resume_appends(self) -> None:

@@ -297,7 +297,7 @@ class Partition:
         """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
 
         Args:
-            records: One encoded record batch.
+            records: One encoded record batch. See `PartitionLog.append` for the ownership of the buffer.
             acks: The producer's acks. -1 enforces min.insync.replicas for client appends.
             origin: The source of the batch, which determines how it is validated.
             validated: The result of `validate`, or None to validate inline.
@@ -348,7 +348,7 @@ class Partition:
             stats.bytes_in += len(records)
             end_offset = result.last_offset + 1
             stats.messages_in += end_offset - result.base_offset
-            if not self._append_advances_high_watermark:
+            if not self._append_advances_high_watermark or log.write_queue.files:
                 self._after_append(result.batch, result.base_offset, end_offset)
             elif (
                 not acknowledgement.hold(result.batch, result.base_offset, end_offset)

@@ -34,6 +34,7 @@ RecordTuple = (
 )
 """(key, value[, headers[, timestamp]]). The defaults are no headers and the batch's timestamp."""
 
+_COPY_CHUNK_BYTES = 1024 * 1024
 _UINT32 = Struct(">I")
 _NULL_LENGTH = encode_varint(-1)
 
@@ -195,10 +196,10 @@ def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview)
     Returns:
         The complete batch in a new buffer.
     """
-    size = HEADER_SIZE + len(payload)
-    batch = bytearray(size)
-    HEADER.pack_into(batch, 0, header.base_offset, size - LOG_OVERHEAD, *header[2:])
-    batch[HEADER_SIZE:] = payload
+    batch = bytearray(HEADER.pack(header.base_offset, HEADER_SIZE + len(payload) - LOG_OVERHEAD, *header[2:]))
+    view = memoryview(payload)
+    for start in range(0, len(view), _COPY_CHUNK_BYTES):  # one large copy would hold the GIL throughout
+        batch += view[start : start + _COPY_CHUNK_BYTES]
     _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
     return batch
 

@@ -372,6 +372,9 @@ class LogAppender:
         try:
             if marker is not None and marker.is_abort:
                 self._prepare_abort(segment, header.producer_id)
+            if size > state.write_queue.max_inline_bytes and origin is _CLIENT:
+                state.write_queue.written_end_offset = state.written_end_offset  # stale while the queue is empty
+                segment.log.prepare_large_append(batch)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)

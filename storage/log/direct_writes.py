@@ -1,4 +1,4 @@
-"""Deferred direct I/O writes for preallocated logs.
+"""Deferred writes: direct I/O for preallocated logs, and buffered I/O for very large batches.
 
 A direct write blocks on the disk, so a log owned by the event loop keeps appends in memory and writes them in another
 thread, one write at a time and in order. Appends that arrive during a write are combined into the next write. The high
@@ -7,14 +7,20 @@ watermark does not pass a record until it is written, so consumers never see dat
 After a roll, the rest of the old segment is written before any of the new segment. Direct writes are padded to whole
 blocks, so the last write to the old segment also removes the padding at the end of its file. If the process dies before
 that write, recovery finds that the segment is incomplete and deletes the later segments.
+
+Writing a very large batch to the page cache would block the event loop too. Any log therefore defers that write, and
+the writes that follow it, until nothing is left unwritten.
 """
 
 from __future__ import annotations
 
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.state import LogState
-from odradek.storage.segment.direct_io import DirectWrite
+from odradek.storage.segment.direct_io import MAX_COPIED_BYTES, DirectWrite
 from odradek.storage.segment.log_file import LogFile
+
+MAX_INLINE_WRITE_BYTES = MAX_COPIED_BYTES
+"""The write of a client's larger batch is always deferred."""
 
 
 class DirectWritePlan:
@@ -60,8 +66,9 @@ class LogDirectWrites:
         self._queue = state.write_queue
 
     def enable_deferred_writes(self) -> None:
-        """Keep direct I/O appends in memory from now on. The caller must run the writes that `plan` returns."""
+        """Keep direct I/O appends and very large batches in memory. The caller must run what `plan` returns."""
         self._queue.is_deferred = True
+        self._queue.max_inline_bytes = MAX_INLINE_WRITE_BYTES
 
     @property
     def has_unwritten(self) -> bool:

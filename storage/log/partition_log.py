@@ -73,12 +73,12 @@ class PartitionLog:
         "_offsets",
         "_reader",
         "_state",
-        "_write_queue",
         "direct_writes",
         "disk",
         "durability",
         "tp",
         "transactions",
+        "write_queue",
     )
 
     def __init__(self, state: LogState) -> None:
@@ -86,7 +86,7 @@ class PartitionLog:
         self.disk = find_disk(state.fs, state.path)
         self._state = state
         self._offsets = state.offsets
-        self._write_queue = state.write_queue
+        self.write_queue = state.write_queue
         self._appender = LogAppender(state)
         self._reader = LogReader(state)
         self.durability = LogDurability(state)
@@ -391,7 +391,8 @@ class PartitionLog:
         Blocks on CPU and page cache writes, and on file creation if the segment rolls.
 
         Args:
-            records: One batch, or several for RAFT and REPLICATION. A writable buffer is modified in place.
+            records: One batch, or several for RAFT and REPLICATION. A writable buffer is modified in place. The log
+                may keep a client's buffer above MAX_COPIED_BYTES, so the caller must not reuse it.
             leader_epoch: Epoch to write into the batches. Ignored for REPLICATION.
             origin: Source of the records, which determines validation.
             validated: Result of an earlier `validate` of these records, or None to validate here.
@@ -419,8 +420,8 @@ class PartitionLog:
             True if the high watermark moved.
         """
         offsets = self._offsets
-        if self._write_queue.files:
-            offset = min(offset, self._write_queue.written_end_offset)
+        if self.write_queue.files:
+            offset = min(offset, self.write_queue.written_end_offset)
         producers = self._state.producers
         if not producers.has_unstable_transactions:
             return offsets.advance_high_watermark_and_lso(offset)

@@ -7,6 +7,8 @@ Readers never see the padding, and recovery, roll, close and truncation remove i
 An append is either written synchronously, or waits in the tail cache until a `DirectWrite` writes it. A `DirectWrite`
 may run in any thread, but only one per file runs at a time. Unwritten bytes are never evicted from the cache. A failed
 write leaves the written size and the partial block unchanged.
+
+A buffered file uses the same classes temporarily, with a block size of 1, to defer the write of a very large batch.
 """
 
 from __future__ import annotations
@@ -15,10 +17,15 @@ import errno
 import logging
 from bisect import bisect_right
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
 
 from odradek.storage.env.fs import Buffer, DirectFile, File
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
+
+MAX_COPIED_BYTES: Final = 16 * 1024 * 1024
+"""A client's batch above this size is written from its own buffer, because a copy would block the event loop."""
 
 _MAX_EVICTED_SLOTS = 64  # evicted chunks leave empty list slots, which are removed in bulk
 _MAX_MERGED_BYTES = 8192
@@ -41,15 +48,15 @@ class TailCache:
     def __init__(self, position: int, max_bytes: int) -> None:
         self.max_bytes = max_bytes  # updated on a config change
         self.start = self.end = position
-        self._chunks: list[bytes] = []
+        self._chunks: list[Buffer] = []
         self._chunk_positions: list[int] = []  # file position of each chunk
         self._oldest_slot = 0  # slot of the oldest chunk still held
 
-    def push(self, chunk: bytes) -> None:
+    def push(self, chunk: Buffer) -> None:
         """Append a chunk. Call `evict` once it has been written."""
         max_merged_bytes = min(self.max_bytes // _MERGED_CHUNKS_PER_CACHE, _MAX_MERGED_BYTES)
         if self._chunks and len(self._chunks[-1]) + len(chunk) <= max_merged_bytes:
-            self._chunks[-1] += chunk
+            self._chunks[-1] = b"".join((self._chunks[-1], chunk))
         else:
             self._chunks.append(chunk)
             self._chunk_positions.append(self.end)
@@ -165,9 +172,23 @@ class DirectWrite:
         """Preallocate disk space, write and trim, from any thread. Blocks on disk I/O and may raise OSError."""
         if self._reserve_bytes:
             self.has_reservation_failed = not try_reserve(self._file, self._reserve_bytes)
-        self._direct_file.writev_at(self._buffers, self._position)
+        if self._direct_file is self._file:
+            self._write_buffered()
+        else:
+            self._direct_file.writev_at(self._buffers, self._position)
         if self.should_trim:
             self._file.truncate(self.end)
+
+    def _write_buffered(self) -> None:
+        position = self._position
+        try:
+            for buffer in filter(None, self._buffers):
+                self._file.write_at(buffer, position)  # unlike `writev_at`, this handles a full disk
+                position += len(buffer)
+        except OSError:
+            with suppress(OSError):  # a partial write must not take the remaining space from other logs
+                self._file.truncate(self._position)
+            raise
 
     def release(self) -> None:
         """Drop the buffers and the references that keep the files open. Call on the event loop thread."""
@@ -177,15 +198,17 @@ class DirectWrite:
 
 
 class DirectAppender:
-    """The direct I/O write state of one file."""
+    """The write state of a file that uses direct I/O, or of a buffered file if `direct_file` is None."""
 
     __slots__ = (
         "_in_flight_write",
         "_pending_reservation_bytes",
         "block_bytes",
+        "borrowed_batch",
         "cache",
         "direct_file",
         "file",
+        "is_buffered",
         "is_trim_pending",
         "on_closed",
         "partial_block",
@@ -194,11 +217,13 @@ class DirectAppender:
     )
 
     def __init__(
-        self, file: File, direct_file: DirectFile, position: int, *, reserve_bytes: int, cache_bytes: int
+        self, file: File, direct_file: DirectFile | None, position: int, *, reserve_bytes: int, cache_bytes: int
     ) -> None:
         self.file = file  # The handle without O_DIRECT, used for reads, fsyncs and truncations.
-        self.direct_file = direct_file
-        self.block_bytes = direct_file.block_bytes
+        self.is_buffered = direct_file is None
+        self.direct_file: File | DirectFile = file if direct_file is None else direct_file
+        self.block_bytes = 1 if direct_file is None else direct_file.block_bytes
+        self.borrowed_batch: Buffer | None = None  # appended without a copy, and evicted as soon as it is written
         self.reserve_bytes = reserve_bytes  # disk space to preallocate; 0 once preallocation has failed
         self.cache = TailCache(position, cache_bytes)  # cache.end is the logical file size
         self.is_trim_pending = False  # set by LogFile: the next write trims the file and ends direct I/O
@@ -241,7 +266,7 @@ class DirectAppender:
 
     def append_deferred(self, data: Buffer) -> None:
         """Keep `data` in memory for the next `DirectWrite`."""
-        self.cache.push(bytes(data))
+        self.cache.push(data if data is self.borrowed_batch else bytes(data))
 
     def try_truncate_unwritten(self, size: int) -> bool:
         """Discard unwritten bytes from position `size` on. Return False if a write already includes any of them."""
@@ -270,7 +295,12 @@ class DirectAppender:
         self.partial_block = write.partial_block
         if write.has_reservation_failed:
             self.reserve_bytes = 0
-        self.cache.evict(self.written_bytes)
+        if self.borrowed_batch is None:
+            self.cache.evict(self.written_bytes)
+        else:  # the batch may be a view of a much larger request
+            self.cache.evict_written(self.written_bytes)
+            if not self.has_unwritten:
+                self.borrowed_batch = None
 
     def on_write_failed(self, write: DirectWrite) -> None:
         """Release the files of a failed write."""
@@ -290,7 +320,8 @@ class DirectAppender:
         """Close the direct I/O handle."""
         if self.on_closed is not None:
             self.on_closed(self)
-        self.direct_file.close()
+        if not self.is_buffered:
+            self.direct_file.close()
 
 
 class TailCacheLimit:

@@ -5,7 +5,8 @@ never go beyond the logical size. Scans read forward in large chunks (windows) t
 
 A preallocated file reserves space before its first append and uses direct I/O if the file system supports it (see
 `direct_io`). Reads, fsyncs and truncations always use a second handle without O_DIRECT. Direct writes can be deferred:
-the appends then stay in memory, "unwritten", until another thread writes them.
+the appends then stay in memory, "unwritten", until another thread writes them. A buffered file defers its writes in the
+same way after a very large batch, until all of its appends are written.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from odradek.protocol.records.errors import CorruptBatch
 from odradek.protocol.records.view import RecordView, read_int32, read_int64, view_records
 from odradek.storage.env.fs import Buffer, DirectFile, File, FileSystem
 from odradek.storage.errors import DISK_FAILURE_ERRNOS
-from odradek.storage.segment.direct_io import DirectAppender, DirectWrite, try_reserve
+from odradek.storage.segment.direct_io import MAX_COPIED_BYTES, DirectAppender, DirectWrite, try_reserve
 from odradek.storage.segment.open_files import OpenSegmentHandle
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
 from odradek.storage.types import BATCHES_TO_RETAIN
@@ -83,10 +84,11 @@ class Preallocation(NamedTuple):
 class WriteQueue:
     """A log's `.log` files that have unwritten appends, in write order (oldest first)."""
 
-    __slots__ = ("files", "is_deferred", "written_end_offset")
+    __slots__ = ("files", "is_deferred", "max_inline_bytes", "written_end_offset")
 
     def __init__(self) -> None:
         self.is_deferred = False  # if false, every append is written synchronously
+        self.max_inline_bytes = _ANY_BATCH_BYTES  # a client's larger batch is deferred even without direct I/O
         self.files: list[LogFile] = []  # usually empty; files add and remove themselves
         self.written_end_offset = 0  # meaningful only while files is not empty; updated by LogDirectWrites
 
@@ -141,8 +143,8 @@ class LogFile:
         self.size = size  # logical end; written by append and truncate
         self.preallocation = preallocation  # replaced by set_preallocation
         self.file: File | None = None  # open while in use
-        self.target: AppendTarget | None = None  # the file for buffered I/O, or self for direct I/O
-        self.direct_appender: DirectAppender | None = None  # set while direct I/O is in use
+        self.target: AppendTarget | None = None  # the file, or self while there is a `direct_appender`
+        self.direct_appender: DirectAppender | None = None  # set during direct I/O or deferred buffered writes
         self._has_reserved_space = False  # whether `trim` has preallocated space to free
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
@@ -161,7 +163,7 @@ class LogFile:
     @property
     def is_direct(self) -> bool:
         """Whether appends use direct I/O. False until the first append."""
-        return self.direct_appender is not None
+        return self.direct_appender is not None and not self.direct_appender.is_buffered
 
     @property
     def written_bytes(self) -> int:
@@ -194,7 +196,27 @@ class LogFile:
                     self.open_segment_handle.on_opened()
             else:
                 try_reserve(file, reserve_bytes)
+        if self._queue.files:  # a write must not overtake those of the previous segment
+            self._ensure_appender()
         return self.target
+
+    def prepare_large_append(self, batch: Buffer) -> None:
+        """Defer the write of the batch that is appended next. The log must have deferred writes enabled.
+
+        Args:
+            batch: Above MAX_COPIED_BYTES it is not copied, so its buffer must never be modified or reused.
+        """
+        if self.target is None:
+            self.open_target()
+        appender = self._ensure_appender()
+        if len(batch) > MAX_COPIED_BYTES:
+            appender.borrowed_batch = batch
+
+    def _ensure_appender(self) -> DirectAppender:
+        if self.direct_appender is None:
+            self.direct_appender = DirectAppender(self.open(), None, self.size, reserve_bytes=0, cache_bytes=0)
+            self.target = self
+        return self.direct_appender
 
     def _open_direct(self) -> DirectFile | None:
         try:
@@ -237,8 +259,13 @@ class LogFile:
                 self._dequeue()
 
     def _dequeue(self) -> None:
+        """Leave the queue because nothing is left to write. A buffered file returns to synchronous writes."""
         if self in self._queue.files:
             self._queue.files.remove(self)
+        appender = self.direct_appender
+        if appender is not None and appender.is_buffered:
+            appender.close()
+            self.direct_appender = self.target = None
 
     def set_preallocation(self, preallocation: Preallocation | None) -> None:
         """Change preallocation for subsequent appends. Blocks on disk I/O and may raise OSError."""

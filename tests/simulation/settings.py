@@ -96,6 +96,7 @@ CONSTANTS = {
     "broker.remote.topic_catalog.MIN_OBSOLETE_RECORDS": (4,),
     "broker.runtime.limits.MAX_OPEN_SEGMENT_FILES": (0,),  # selects the minimum
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),
+    "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
 }
 """Sizes that have no config key, and that only gigabytes of data or thousands of partitions would otherwise reach."""
 

@@ -22,6 +22,9 @@ the result. A request whose batches grow that way in an executor therefore holds
 conversions between codecs do not grow a batch. They take no slot, so they can use all cores, and they do not delay
 other requests while they wait for a disk.
 
+A very large batch is written in an executor from its own buffer. The request waits for that write, so that it keeps
+its request memory and its slot for as long as the buffer is in use.
+
 See KafkaApis.handleProduceRequest.
 """
 
@@ -29,6 +32,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -82,6 +86,7 @@ from odradek.storage.errors import (
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, get_target_codec, validate
 from odradek.storage.producers.verification import VerificationGuard
+from odradek.storage.segment.direct_io import MAX_COPIED_BYTES
 from odradek.storage.types import TopicPartition
 
 INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
@@ -252,8 +257,11 @@ class ProduceApi:
                 progress.admitted_position = progress.position
                 progress.wait = partial(_wait_for_capacity, progress, append)
                 break
-            self._append(progress.call, append, progress.pending, context)
+            size = self._append(progress.call, append, progress.pending, context)
             progress.position += 1
+            if size > MAX_COPIED_BYTES:
+                progress.wait = partial(_wait_for_write, append.partition, context.tenant)
+                break
         return False
 
     def _validate_inline(self, progress: _Progress, now_ms: int) -> bool:
@@ -464,8 +472,8 @@ class ProduceApi:
 
     def _append(
         self, call: ProduceCall, append: _Append, pending: dict[Partition, PendingAppends], context: RequestContext
-    ) -> None:
-        """Append a validated batch, and add it to `pending` if it cannot be acknowledged yet."""
+    ) -> int:
+        """Append a validated batch and return its stored size. Add it to `pending` if it cannot be acknowledged yet."""
         batch, partition = append.batch, append.partition
         validation, append.validation = append.validation, None
         try:
@@ -477,7 +485,7 @@ class ProduceApi:
             if isinstance(validation, StorageError):
                 partition.ensure_leader()
                 self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
-                return
+                return 0
             if validation is not None:
                 validation.tenant = context.tenant
             if append.guard is None:
@@ -487,7 +495,7 @@ class ProduceApi:
                     result = partition.append(append.records, acks=call.acks, validated=validation)
         except (PartitionError, StorageError) as failure:
             self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, failure))
-            return
+            return 0
         batch.base_offset = result.base_offset
         batch.log_append_time_ms = result.log_append_time_ms
         batch.log_start_offset = result.log_start_offset
@@ -495,6 +503,7 @@ class ProduceApi:
             appends = pending.setdefault(partition, PendingAppends())
             appends.batches.append(batch)
             appends.end_offset = max(appends.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
+        return len(result.batch)
 
     def _reject_batch(
         self, call: ProduceCall, context: RequestContext, batch: ProduceBatch, failure: Exception
@@ -568,6 +577,12 @@ async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
             append.validation.tenant = progress.context.tenant
             append.partition.log.on_append_failed(append.validation)
         append.validation = failure.with_traceback(None)
+
+
+async def _wait_for_write(partition: Partition, tenant: str) -> None:
+    """Wait while a very large batch pauses its partition's appends, unless the disk is full or not responding."""
+    with suppress(StorageError):  # the delayed response reports the failure
+        await partition.durability.wait_to_produce(0, tenant)
 
 
 def _is_worth_cpu_pool(append: _Append) -> bool:

@@ -60,6 +60,19 @@ def bombs(codec_name: str, run: Run) -> None:
                 _produce(run, 300, "headers", bomb)
 
 
+def large_batches(run: Run) -> None:
+    """Produce the largest possible batches, as they are and compressed, to topics that store them uncompressed."""
+    configs = {"compression_type": "uncompressed", "max_message_bytes": str(1 << 30)}
+    for preallocate in ("false", "true"):
+        topic = f"preallocate-{preallocate}"
+        with run.connect() as client:
+            client.create_topic(topic, preallocate=preallocate, **configs)
+        for codec, count in ((batches.CODECS["zstd"], 4), (0, 1)):
+            batch = batches.from_values(bytes(99 << 20), timestamp=now_ms(), codec=codec)
+            with run.measure(f"99 MiB sent as {len(batch)} bytes, {count} producers, {topic}"):
+                _produce(run, count, topic, batch)
+
+
 def _compact(run: Run, topic: str, bomb: bytes) -> None:
     pid, peaks = run.broker.pid, [0.0]
     with run.connect() as client:

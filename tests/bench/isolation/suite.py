@@ -70,6 +70,7 @@ PARTS = {
         f"bombs-{codec}": Scenario(partial(bombs.bombs, codec), bombs.PROPERTIES)
         for codec in ("gzip", "snappy", "lz4", "zstd")
     },
+    "large-batches": Scenario(bombs.large_batches),
     "memory-partial-frames": Scenario(memory.partial_frames),
     "memory-unread-responses": Scenario(memory.unread_responses),
     "memory-concurrent-responses": Scenario(memory.concurrent_responses),
