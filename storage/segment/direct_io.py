@@ -182,8 +182,9 @@ class DirectWrite:
     def _write_buffered(self) -> None:
         position = self._position
         try:
-            for buffer in filter(None, self._buffers):
-                self._file.write_at(buffer, position)  # unlike `writev_at`, this handles a full disk
+            for buffer in self._buffers:
+                if buffer:
+                    self._file.write_at(buffer, position)  # unlike `writev_at`, this handles a full disk
                 position += len(buffer)
         except OSError:
             with suppress(OSError):  # a partial write must not take the remaining space from other logs
