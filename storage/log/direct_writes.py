@@ -8,8 +8,9 @@ After a roll, the rest of the old segment is written before any of the new segme
 blocks, so the last write to the old segment also removes the padding at the end of its file. If the process dies before
 that write, recovery finds that the segment is incomplete and deletes the later segments.
 
-Writing a very large batch to the page cache would block the event loop too. Any log therefore defers that write, and
-the writes that follow it, until nothing is left unwritten.
+Writing a very large batch to the page cache would block the event loop too. A log therefore defers that write, and
+the writes that follow it, until nothing is left unwritten. Cluster mode never defers a write, because an offload reads
+the files as soon as the write-ahead log has committed their records.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from odradek.storage.segment.direct_io import MAX_COPIED_BYTES, DirectWrite
 from odradek.storage.segment.log_file import LogFile
 
 MAX_INLINE_WRITE_BYTES = MAX_COPIED_BYTES
-"""The write of a client's larger batch is always deferred."""
+"""The write of a client's larger batch is deferred, except in cluster mode."""
 
 
 class DirectWritePlan:
@@ -68,7 +69,8 @@ class LogDirectWrites:
     def enable_deferred_writes(self) -> None:
         """Keep direct I/O appends and very large batches in memory. The caller must run what `plan` returns."""
         self._queue.is_deferred = True
-        self._queue.max_inline_bytes = MAX_INLINE_WRITE_BYTES
+        if not self._state.config.is_cache:
+            self._queue.max_inline_bytes = MAX_INLINE_WRITE_BYTES
 
     @property
     def has_unwritten(self) -> bool:

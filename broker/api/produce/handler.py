@@ -259,7 +259,7 @@ class ProduceApi:
                 break
             size = self._append(progress.call, append, progress.pending, context)
             progress.position += 1
-            if size > MAX_COPIED_BYTES:
+            if size > MAX_COPIED_BYTES and append.partition.log.direct_writes.has_unwritten:
                 progress.wait = partial(_wait_for_write, append.partition, context.tenant)
                 break
         return False

@@ -29,6 +29,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ClusterConfig, LogConfig
 from odradek.protocol.records.control import build_marker
 from odradek.storage.errors import CorruptRecord, RemoteStorageError
+from odradek.storage.log import direct_writes
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
 from odradek.storage.remote.metadata import ObjectRange, TopicIdPartition
@@ -461,3 +462,15 @@ async def test_inner_ranges_and_buffers_can_replace_segments(take_over: TakeOver
     owned = await node.open()
     assert [segment.base_offset for segment in owned.remote][:3] == [0, 4, 10]
     assert await node.read_all(owned) == content
+
+
+async def test_very_large_batch_is_offloaded_as_soon_as_it_is_committed(
+    take_over: TakeOver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(direct_writes, "MAX_INLINE_WRITE_BYTES", 0)
+    node = await take_over()  # it never runs a deferred write, like a broker whose executor is busy
+    owned = await node.open()
+    result = await node.append(owned, bytes(batch(3)))
+    await node.offload_all()
+    node = await take_over()
+    assert await node.read_all(await node.open()) == result.batch
