@@ -522,6 +522,10 @@ _CACHE_FIELDS: dict[str, Any] = {
 }
 """The fields whose keys have no effect in cluster mode, and their values there."""
 
+MAX_CLUSTER_BATCH_BYTES = 16 * 1024 * 1024
+"""In cluster mode, a topic can raise its batch size only to this or to the broker's message.max.bytes, because the
+write-ahead log copies each batch several times on the event loop."""
+
 _LOG_KEYS_BY_FIELD: dict[str, str] = {f.name: f.metadata["key"] for f in fields(LogConfig) if f.metadata}
 _FIELDS_BY_TOPIC_KEY = {name: attribute for attribute, name in _LOG_KEYS_BY_FIELD.items() if name in TOPIC_KEYS}
 
@@ -566,4 +570,7 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
     segment_bytes = resolver.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
         changed["segment_bytes"] = segment_bytes
+    if inherited.is_cache and "max_message_bytes" in changed:
+        ceiling = max(MAX_CLUSTER_BATCH_BYTES, inherited.max_message_bytes)
+        changed["max_message_bytes"] = min(changed["max_message_bytes"], ceiling)
     return replace(inherited, **changed) if changed else inherited

@@ -153,7 +153,8 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1_048_588,
         Range(0),
-        "Maximum size of a record batch, including its header.",
+        "Maximum size of a record batch, including its header. In cluster mode, a value above 16 MiB takes effect only "
+        "up to the broker's message.max.bytes.",
         (Synonym("message.max.bytes"),),
     ),
     topic_key(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+from odradek.config.views import MAX_CLUSTER_BATCH_BYTES
 from odradek.testing.certificates import CertificateAuthority
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.services import run_postgres
@@ -124,6 +125,15 @@ def request_page_with_long_client_id(bench: Bench) -> None:
                 run.outcome = f"status {status}, {len(text) / 1e6:.2f} MB"
 
 
+def send_large_batches_to_a_cluster(bench: Bench) -> None:
+    with deploy(bench, Area(), is_cluster=True) as run, run.deployment.create_tenant() as attacker:
+        topic, client = attacker.create_topic(1, configs={"max.message.bytes": str(1 << 30)}), attacker.connect()
+        for size in (MAX_CLUSTER_BATCH_BYTES - 1000, 99 << 20):
+            batch = build_batch(bytes(size))
+            with run.measure(f"batches of {size / 2**20:.0f} MiB to a cluster"):
+                run.outcome = f"error codes {sorted({client.produce(topic, batch).error_code for _ in range(8)})}"
+
+
 def guess_passwords(bench: Bench) -> None:
     statuses: list[int] = []
 
@@ -151,5 +161,6 @@ PARTS = {
     "tenant-routes-http": partial(flood_each, floods.flood_http_routes, floods.HTTP_ROUTES),
     "tenant-key-updates": stream_key_updates,
     "tenant-long-client-id": request_page_with_long_client_id,
+    "tenant-large-batches": send_large_batches_to_a_cluster,
     "tenant-password-guesses": guess_passwords,
 }

@@ -335,3 +335,17 @@ def test_log_configs_compare_by_value() -> None:
     first, second = (build_log_config(resolver({"log.roll.hours": "1"}), {"flush.ms": "5"}) for _ in range(2))
     assert first == second and hash(first) == hash(second)
     assert build_log_config(resolver(), {"segment.ms": "3600000", "flush.ms": "5"}) == first
+
+
+@pytest.mark.parametrize(
+    ("is_clustered", "broker_mib", "topic_mib", "expected_mib"),
+    [(False, 1, 99, 99), (True, 1, 99, 16), (True, 1, 8, 8), (True, 50, 99, 50), (True, 50, 20, 20)],
+)
+def test_only_the_broker_config_can_allow_very_large_batches_in_a_cluster(
+    is_clustered: bool, broker_mib: int, topic_mib: int, expected_mib: int
+) -> None:
+    static = {"message.max.bytes": str(broker_mib << 20)}
+    if is_clustered:
+        static["odradek.cluster.postgres.url"] = "postgresql://localhost/odradek"
+    config = build_log_config(resolver(static), {"max.message.bytes": str(topic_mib << 20)})
+    assert config.max_message_bytes == expected_mib << 20
