@@ -20,6 +20,7 @@ from OpenSSL import SSL
 from odradek import _platform
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import Holders, RequestMemory
+from odradek.broker.network.transport import ReadPoller
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.tasks import TaskOwner
@@ -98,6 +99,7 @@ class TlsTransport:
         self._memory = memory  # what `_buffered_bytes` counts towards
         self._connection: Connection | None = None
         self._loop = asyncio.get_running_loop()
+        self._poller = ReadPoller(sock)
         self._ciphertext = _EMPTY  # received, but not yet passed to OpenSSL
         self._buffered_bytes = 0  # size of the allocation that `_ciphertext` is a view of
         self._has_plaintext = False  # whether OpenSSL holds the rest of a record
@@ -292,12 +294,8 @@ class TlsTransport:
     def set_reader(self, callback: Callable[[], None] | None) -> None:
         """Call `callback` while the socket or this transport has input, once the handshake has ended."""
         self._reader = callback
-        if self._handshake is not None:
-            return
-        if callback is None:
-            self._loop.remove_reader(self.socket)
-        else:
-            self._loop.add_reader(self.socket, callback)
+        if self._handshake is None:
+            self._poller.set_reader(callback)
             self._schedule_notification()
 
     def has_input(self) -> bool:
@@ -429,7 +427,7 @@ class TlsTransport:
     def close(self) -> None:
         """Abort the handshake or send close_notify, and close the socket."""
         self._reader = self._connection = None
-        self._loop.remove_reader(self.socket)
+        self._poller.set_reader(None)
         self._set_ciphertext(_EMPTY)
         if self._handshake is not None:
             self._handshake.cancel()

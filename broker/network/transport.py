@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 
@@ -22,7 +24,7 @@ class Transport(Protocol):
     """Memory that the transport holds for an incomplete send."""
 
     def set_reader(self, callback: Callable[[], None] | None) -> None:
-        """Call `callback` in every event loop iteration in which there is input or EOF. None stops the calls."""
+        """Call `callback` in every event loop iteration with input, EOF or an error. None stops the calls."""
 
     def has_input(self) -> bool:
         """Return whether `recv_into` can make progress without the socket."""
@@ -43,10 +45,45 @@ class Transport(Protocol):
         """Stop calling the reader and close the socket."""
 
 
+class ReadPoller:
+    """Calls a reader for as long as a socket has input, EOF or an error. Use it for every `add_reader` that stays.
+
+    When a connection is reset, uvloop calls the reader once and then discards it. A reader that receives earlier input
+    in that call, or postpones its read, would never see the reset. uvloop has no notification for this, and a check
+    after every read would cost a system call. The event loop therefore gets the only reference to a wrapper of the
+    reader, and the reader is registered again if that wrapper is freed.
+    """
+
+    __slots__ = ("_reader", "_socket", "_wrapper")
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+        self._reader: Callable[[], None] | None = None
+        self._wrapper: weakref.ref[partial[None]] | None = None
+
+    def set_reader(self, reader: Callable[[], None] | None) -> None:
+        """Replace the reader. It must be None before the socket is closed."""
+        self._reader, self._wrapper = reader, None
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self._socket)
+        if reader is not None:
+            wrapper = partial(reader)
+            self._wrapper = weakref.ref(wrapper, partial(self._on_discarded, loop))
+            loop.add_reader(self._socket, wrapper)
+
+    def _on_discarded(self, loop: asyncio.AbstractEventLoop, wrapper: object) -> None:
+        if loop.is_running():  # a closing loop discards all readers
+            loop.call_soon(self._register_again, wrapper)
+
+    def _register_again(self, wrapper: object) -> None:
+        if wrapper is self._wrapper:
+            self.set_reader(self._reader)
+
+
 class PlaintextTransport:
     """An unencrypted socket. Its own methods are exposed directly, so that the interface adds no call to a request."""
 
-    __slots__ = ("recv_into", "send", "sendmsg", "socket", "unsent_bytes")
+    __slots__ = ("recv_into", "send", "sendmsg", "set_reader", "socket", "unsent_bytes")
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
@@ -54,13 +91,7 @@ class PlaintextTransport:
         self.recv_into: Callable[..., int] = sock.recv_into
         self.send: Callable[..., int] = sock.send
         self.sendmsg: Callable[..., int] = sock.sendmsg
-
-    def set_reader(self, callback: Callable[[], None] | None) -> None:
-        """Register or unregister the socket with the event loop."""
-        if callback is None:
-            asyncio.get_running_loop().remove_reader(self.socket)
-        else:
-            asyncio.get_running_loop().add_reader(self.socket, callback)
+        self.set_reader: Callable[..., None] = ReadPoller(sock).set_reader
 
     def has_input(self) -> bool:
         """Return False, because all input is in the socket."""

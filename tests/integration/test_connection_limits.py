@@ -25,7 +25,7 @@ CONCURRENT_CONNECTIONS = 500
 RESPONSE_TIMEOUT_S = 5.0
 MAX_LATENCY_S = 1.0
 FETCH_WAIT_MS = 500
-"""Kept short, because the broker notices a reset during a pending Fetch only when it sends the response."""
+"""Kept short, because Kafka notices a reset during a pending Fetch only when it sends the response."""
 MAX_IDLE_MS = 3_000
 CLOSED_BETWEEN_S = (2.9, 8.0)
 KEPT_OPEN_S = 9.0

@@ -7,11 +7,12 @@ and keeps the data.
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 import socket
 from collections.abc import Mapping
+from functools import partial
 
+from odradek.broker.network.transport import ReadPoller
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.main import run as serve
 from odradek.config.errors import InvalidConfig
@@ -50,6 +51,8 @@ def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo
 class ParentChannel:
     """A StartupListener that reports the startup result to the parent, executes its commands and detects its exit."""
 
+    _poller: ReadPoller  # created on the event loop
+
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._received = b""
@@ -59,7 +62,8 @@ class ParentChannel:
 
     def on_starting(self, broker: Broker) -> None:
         """Start reading from the parent."""
-        asyncio.get_running_loop().add_reader(self._channel, self._on_readable, broker)
+        self._poller = ReadPoller(self._channel)
+        self._poller.set_reader(partial(self._on_readable, broker))
 
     def on_ready(self, broker: Broker) -> None:
         """Send the broker's addresses to the parent."""
@@ -83,7 +87,7 @@ class ParentChannel:
 
     def _on_disconnect(self, broker: Broker) -> None:
         self.injector.clear()
-        asyncio.get_running_loop().remove_reader(self._channel)
+        self._poller.set_reader(None)
         self.is_disconnected = True
         broker.request_shutdown("parent process exited")
 
