@@ -257,9 +257,9 @@ class ProduceApi:
                 progress.admitted_position = progress.position
                 progress.wait = partial(_wait_for_capacity, progress, append)
                 break
-            size = self._append(progress.call, append, progress.pending, context)
+            is_buffer_in_use = self._append(progress.call, append, progress.pending, context)
             progress.position += 1
-            if size > MAX_COPIED_BYTES and append.partition.log.direct_writes.has_unwritten:
+            if is_buffer_in_use:
                 progress.wait = partial(_wait_for_write, append.partition, context.tenant)
                 break
         return False
@@ -472,8 +472,12 @@ class ProduceApi:
 
     def _append(
         self, call: ProduceCall, append: _Append, pending: dict[Partition, PendingAppends], context: RequestContext
-    ) -> int:
-        """Append a validated batch and return its stored size. Add it to `pending` if it cannot be acknowledged yet."""
+    ) -> bool:
+        """Append a validated batch, and add it to `pending` if it cannot be acknowledged yet.
+
+        Returns:
+            Whether the log has yet to write the batch from the request's own buffer.
+        """
         batch, partition = append.batch, append.partition
         validation, append.validation = append.validation, None
         try:
@@ -485,7 +489,7 @@ class ProduceApi:
             if isinstance(validation, StorageError):
                 partition.ensure_leader()
                 self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
-                return 0
+                return False
             if validation is not None:
                 validation.tenant = context.tenant
             if append.guard is None:
@@ -495,7 +499,7 @@ class ProduceApi:
                     result = partition.append(append.records, acks=call.acks, validated=validation)
         except (PartitionError, StorageError) as failure:
             self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, failure))
-            return 0
+            return False
         batch.base_offset = result.base_offset
         batch.log_append_time_ms = result.log_append_time_ms
         batch.log_start_offset = result.log_start_offset
@@ -503,7 +507,7 @@ class ProduceApi:
             appends = pending.setdefault(partition, PendingAppends())
             appends.batches.append(batch)
             appends.end_offset = max(appends.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
-        return len(result.batch)
+        return len(partition.log.write_queue.files) > 0 and len(result.batch) > MAX_COPIED_BYTES
 
     def _reject_batch(
         self, call: ProduceCall, context: RequestContext, batch: ProduceBatch, failure: Exception
