@@ -343,8 +343,8 @@ def test_moves_under_load_neither_lose_nor_repeat_nor_reorder_records(cluster: C
 
 
 def test_two_failovers_before_an_offload_lose_nothing(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "1000000"})
-    history, large = History("t"), batches.of_size(900_000)
+    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.wal.inline.bytes.per.second": "500000"})
+    history, large = History("t"), batches.of_size(900_000)  # exceeds the inline budget, whenever it arrives
     with create_on(cluster, "t", 3) as client:
         history.extend(client, 3)
     with move(cluster, "t", 1, 2, 3) as client:
