@@ -33,6 +33,7 @@ class StorageStats:
         self,
         producer_ids: ResourceLimit | None = None,
         observe_delivery_lateness: Callable[[int], None] = lambda lateness_ms: None,
+        small_segments: SegmentLimit | None = None,
     ) -> None:
         self.appended_batches = 0
         self.rolled_segments = 0
@@ -41,7 +42,7 @@ class StorageStats:
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
         self.producer_ids = producer_ids or ResourceLimit()
-        self.small_segments = SegmentLimit()
+        self.small_segments = small_segments or SegmentLimit()
         self.restored_batches = 0
         self.scrubbed_bytes = 0
         self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since

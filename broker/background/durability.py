@@ -125,7 +125,7 @@ class DirectWriteScheduler:
         find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
 
-    def __init__(self, runner: IoPlanRunner, tail_caches: ResourceLimit) -> None:
+    def __init__(self, runner: IoPlanRunner, tail_caches: ResourceLimit, find_tenant: Callable[[str], str]) -> None:
         self._runner = runner
         self._tasks = TaskOwner("direct writes")
         self._is_closing = False
@@ -134,7 +134,7 @@ class DirectWriteScheduler:
         self._unwritten_bytes = Counter[Disk]()
         self._writing_logs = Counter[Disk]()
         self.append_queues: dict[Disk, AppendQueue] = {}
-        self.find_tenant: Callable[[str], str] = lambda topic: UNKNOWN_TENANT
+        self.find_tenant = find_tenant
         self.latency_seconds = Histogram()
 
     def start(self, partition: Partition) -> None:
@@ -534,6 +534,7 @@ class DurabilityManager:
         drop_cached: Evicts a (path, position, size) range from the page cache.
         on_flushed: Called after each flush.
         tail_caches: Broker-wide limit on the tail caches of preallocated logs.
+        find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
 
     def __init__(
@@ -544,13 +545,14 @@ class DurabilityManager:
         drop_cached: DropCached,
         on_flushed: Callable[[Partition], None] = lambda partition: None,
         tail_caches: ResourceLimit | None = None,
+        find_tenant: Callable[[str], str] = lambda topic: UNKNOWN_TENANT,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
-        self.direct_writes = DirectWriteScheduler(runner, tail_caches or ResourceLimit())
+        self.direct_writes = DirectWriteScheduler(runner, tail_caches or ResourceLimit(), find_tenant)
         self.start_direct_write = self.direct_writes.start
         self.request_flush = self.flusher.request_flush
         self.schedule_timed_flush = self.flusher.schedule_timed_flush

@@ -50,7 +50,6 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.env.clock import monotonic_ms
-from odradek.storage.segment_limit import SegmentLimit
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
@@ -109,14 +108,8 @@ class Broker:
         self._mode = self._create_mode()
         self._controller = self._mode.controller
         self._storage = storage = self._mode.storage
-        storage.logs.stats.small_segments = SegmentLimit(
-            runtime.limits.small_segments,
-            find_tenant=lambda topic: self._controller.image.log_tenant(topic),
-            count_logs=storage.partitions.__len__,
-        )
         self._maintenance = self._mode.maintenance
         self._remote_reader = self._mode.remote_reader
-        storage.background_io.direct_writes.find_tenant = lambda topic: self._controller.image.log_tenant(topic)
         self._network = NetworkComponents(
             runtime=runtime, storage=storage, controller=self._controller, remote_reader=self._remote_reader
         )

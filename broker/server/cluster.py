@@ -150,6 +150,7 @@ class ClusterMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
+            find_tenant=lambda topic: self.controller.image.log_tenant(topic),
             on_dir_failure=self._on_dir_failure,
             while_disk_blocked=while_disk_blocked,
             fails_stalled_dirs=True,  # so that other brokers can take over

@@ -71,6 +71,7 @@ from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.segment.open_files import OpenSegmentCache
+from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
@@ -117,6 +118,7 @@ class StorageComponents:
     Args:
         runtime: The shared components.
         create_hosting: Returns the mode's hosting of the given partitions and logs.
+        find_tenant: Returns the tenant that the logs of a topic count towards.
         on_dir_failure: Called once per failed directory.
         while_disk_blocked: Called repeatedly while a disk is stalled or completely full.
         on_flushed: Called after each flush of a partition.
@@ -128,6 +130,7 @@ class StorageComponents:
         *,
         runtime: RuntimeComponents,
         create_hosting: Callable[[PartitionManager, LogManager], PartitionHosting],
+        find_tenant: Callable[[str], str],
         on_dir_failure: DirFailureCallback,
         while_disk_blocked: Callable[[], None],
         on_flushed: Callable[[Partition], None] = lambda partition: None,
@@ -150,13 +153,16 @@ class StorageComponents:
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         budget_bytes = runtime.static_resolver.get("odradek.log.page.cache.budget.bytes")
         page_cache = PageCacheBudget(default_page_cache_bytes() if budget_bytes is None else budget_bytes)
+        small_segments = SegmentLimit(
+            limits.small_segments, find_tenant=find_tenant, count_logs=lambda: len(self.partitions)
+        )
         self.logs = LogManager(
             self.fs,
             runtime.clock,
             runtime.rng,
             runtime.config.log_dirs,
             producer_id_expiration_ms=log_manager_config.producer_id_expiration_ms,
-            stats=StorageStats(limits.producer_ids, runtime.stats.deliveries.observe_lateness),
+            stats=StorageStats(limits.producer_ids, runtime.stats.deliveries.observe_lateness, small_segments),
             page_cache=page_cache,
             open_files=open_files,
         )
@@ -170,7 +176,13 @@ class StorageComponents:
             monotonic_ns=runtime.clock.monotonic_ns,
         )
         self.background_io = DurabilityManager(
-            runtime.executors, runtime.clock, page_cache, self.fs.drop_cached, on_flushed, limits.tail_caches
+            runtime.executors,
+            runtime.clock,
+            page_cache,
+            self.fs.drop_cached,
+            on_flushed,
+            limits.tail_caches,
+            find_tenant,
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
