@@ -34,7 +34,12 @@ from odradek.broker.metadata.features import (
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.replay import ReplayedMetadata, replay_metadata
-from odradek.broker.metadata.serde import build_control_batch, build_data_batch
+from odradek.broker.metadata.serde import (
+    build_batch_from_values,
+    build_control_batch,
+    build_data_batch,
+    encode_in_chunks,
+)
 from odradek.broker.metadata.snapshot import (
     BOOTSTRAP_FILE,
     PART_SUFFIX,
@@ -345,6 +350,17 @@ class MetadataLog:
             if isinstance(record, FeatureLevelRecord) and record.name == METADATA_VERSION:
                 self._metadata_version = record.feature_level  # takes effect from the next batch
         return base_offset
+
+    def append_in_chunks(self, records: Sequence[object]) -> None:
+        """Like `append`, but use as many batches as the records need. They must not change `metadata.version`."""
+        start = 0
+        for values in encode_in_chunks(records, self._metadata_version):
+            batch = build_batch_from_values(
+                values, base_offset=self._log.log_end_offset, epoch=self.epoch, timestamp_ms=self._clock.now_ms()
+            )
+            check_batch_size(batch)
+            self.append(records[start : start + len(values)], batch)
+            start += len(values)
 
     def plan_flush(self) -> FlushPlan | None:
         """Prepare a flush of all appended records.

@@ -57,8 +57,14 @@ def build_data_batch(
         epoch: Leader epoch of the batch.
         timestamp_ms: Timestamp of the records, in epoch milliseconds.
     """
-    values = [(None, encode_metadata_record(record, record_version(record, metadata_version))) for record in records]
-    return build_batch(values, base_offset=base_offset, leader_epoch=epoch, timestamp=timestamp_ms)
+    values = [encode_metadata_record(record, record_version(record, metadata_version)) for record in records]
+    return build_batch_from_values(values, base_offset=base_offset, epoch=epoch, timestamp_ms=timestamp_ms)
+
+
+def build_batch_from_values(values: Sequence[bytes], *, base_offset: int, epoch: int, timestamp_ms: int) -> bytearray:
+    """Like `build_data_batch`, but for records that are already encoded."""
+    records = [(None, value) for value in values]
+    return build_batch(records, base_offset=base_offset, leader_epoch=epoch, timestamp=timestamp_ms)
 
 
 def encode_in_chunks(records: Iterable[object], metadata_version: int) -> Iterator[list[bytes]]:

@@ -18,8 +18,12 @@ from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import BrokerImage, ConfigResource, MetadataImage, PartitionImage
-from odradek.broker.metadata.serde import build_control_batch, encode_in_chunks, iter_metadata_batches
-from odradek.protocol.records.builder import build_batch
+from odradek.broker.metadata.serde import (
+    build_batch_from_values,
+    build_control_batch,
+    encode_in_chunks,
+    iter_metadata_batches,
+)
 from odradek.protocol.stored.cluster import (
     BrokerEndpoint,
     BrokerFeature,
@@ -121,8 +125,7 @@ def encode_snapshot(
     batches = [build_control_batch(header, base_offset=0, epoch=epoch, timestamp_ms=now_ms)]
     offset = len(header)
     for values in encode_in_chunks(records, metadata_version):
-        keyed = [(None, value) for value in values]
-        batches.append(build_batch(keyed, base_offset=offset, leader_epoch=epoch, timestamp=now_ms))
+        batches.append(build_batch_from_values(values, base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
         offset += len(values)
     batches.append(build_control_batch([SnapshotFooterRecord()], base_offset=offset, epoch=epoch, timestamp_ms=now_ms))
     return b"".join(batches)

@@ -17,7 +17,6 @@ from odradek.broker.metadata.features import METADATA_VERSION, feature_levels
 from odradek.broker.metadata.image import PartitionImage
 from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.loader import open_metadata_log
-from odradek.broker.metadata.serde import encode_in_chunks
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA, REMOTE_LOG_METADATA_CONFIGS
 from odradek.broker.remote.fence import adopt_claim
@@ -236,12 +235,8 @@ def write_metadata_log(
         log.load()
         log.begin_epoch()
         has_version = METADATA_VERSION in feature_levels(records[:1])  # it decides the encoding of later batches
-        first_batch = records[:1] if has_version else log.bootstrap_batch()
-        log.append(first_batch)
-        start = int(has_version)
-        for values in encode_in_chunks(records[start:], feature_levels(first_batch)[METADATA_VERSION]):
-            log.append(records[start : start + len(values)])
-            start += len(values)
+        log.append(records[:1] if has_version else log.bootstrap_batch())
+        log.append_in_chunks(records[1:] if has_version else records)
 
 
 def write_catalog(
