@@ -41,7 +41,7 @@ _CONTROL_TYPES: dict[type, int] = {
 _CONTROL_CLASSES: dict[int, type] = {type_id: message for message, type_id in _CONTROL_TYPES.items()}
 _CONTROL_VERSION = 0
 
-CHUNK_BYTES = 1024 * 1024
+MAX_BATCH_VALUE_BYTES = 1024 * 1024
 """Keeps a batch below Kafka's maximum KRaft batch size of 8 MiB, including the overhead of each record."""
 
 
@@ -75,13 +75,13 @@ def encode_in_chunks(records: Iterable[object], metadata_version: int) -> Iterat
         metadata_version: Feature level that selects the record versions.
 
     Yields:
-        The record values of each batch. They have at most CHUNK_BYTES, unless a single record is larger.
+        The record values of each batch. They have at most MAX_BATCH_VALUE_BYTES, unless a single record is larger.
     """
     values: list[bytes] = []
     size_bytes = 0
     for record in records:
         value = encode_metadata_record(record, record_version(record, metadata_version))
-        if values and size_bytes + len(value) > CHUNK_BYTES:
+        if values and size_bytes + len(value) > MAX_BATCH_VALUE_BYTES:
             yield values
             values, size_bytes = [], 0
         values.append(value)

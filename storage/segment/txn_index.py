@@ -20,7 +20,7 @@ from odradek.storage.segment.open_files import OpenSegmentHandle
 
 ENTRY = Struct(">hqqqq")
 VERSION = 0
-CHUNK_BYTES = 1024 * ENTRY.size
+LOOKUP_READ_BYTES = 1024 * ENTRY.size
 """The size of the reads of a lookup."""
 
 
@@ -156,7 +156,7 @@ class TransactionIndex:
         if not self.size:
             return [], False
         aborted = []
-        chunks = range(0, self.size, CHUNK_BYTES)
+        chunks = range(0, self.size, LOOKUP_READ_BYTES)
 
         def is_reached(chunk: int) -> bool:
             """Return whether the last marker before a chunk is at or after the start offset."""
@@ -164,7 +164,7 @@ class TransactionIndex:
 
         for chunk in chunks[bisect_left(chunks[1:], True, key=is_reached) :]:
             for version, producer_id, first_offset, last_offset, stable_offset in self._read_entries(
-                chunk, CHUNK_BYTES
+                chunk, LOOKUP_READ_BYTES
             ):
                 if version != VERSION:
                     raise CorruptIndex(self.path, f"unknown entry version {version}")
