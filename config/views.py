@@ -522,12 +522,23 @@ _CACHE_FIELDS: dict[str, Any] = {
 }
 """The fields whose keys have no effect in cluster mode, and their values there."""
 
+_DECOMPRESSED_SIZE_FACTOR = 4
+"""A batch may decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
 MAX_CLUSTER_BATCH_BYTES = 16 * 1024 * 1024
 """In cluster mode, a topic can raise its batch size only to this or to the broker's message.max.bytes, because the
 write-ahead log copies each batch several times on the event loop."""
 
 _LOG_KEYS_BY_FIELD: dict[str, str] = {f.name: f.metadata["key"] for f in fields(LogConfig) if f.metadata}
 _FIELDS_BY_TOPIC_KEY = {name: attribute for attribute, name in _LOG_KEYS_BY_FIELD.items() if name in TOPIC_KEYS}
+
+
+def max_decompressed_size(config: LogConfig) -> int:
+    """Return the maximum decompressed size of one batch's records in bytes.
+
+    Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
+    """
+    topic_limit = min(_DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes, config.max_request_bytes)
+    return max(config.max_decompressed_batch_bytes, topic_limit)
 
 
 def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
@@ -572,5 +583,7 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
         changed["segment_bytes"] = segment_bytes
     if inherited.is_cache and "max_message_bytes" in changed:
         ceiling = max(MAX_CLUSTER_BATCH_BYTES, inherited.max_message_bytes)
-        changed["max_message_bytes"] = min(changed["max_message_bytes"], ceiling)
+        if changed["max_message_bytes"] > ceiling:  # the limit on the decompressed size is not lowered
+            uncapped = replace(inherited, **changed)
+            changed |= {"max_message_bytes": ceiling, "max_decompressed_batch_bytes": max_decompressed_size(uncapped)}
     return replace(inherited, **changed) if changed else inherited

@@ -51,7 +51,7 @@ class ErrorCode(IntEnum):
     REQUEST_TIMED_OUT = 7, True, "The request timed out."
     BROKER_NOT_AVAILABLE = 8, False, "The broker is unavailable."
     REPLICA_NOT_AVAILABLE = 9, True, "The partition's replica is unavailable."
-    MESSAGE_TOO_LARGE = 10, False, "The batch exceeds the topic's maximum message size."
+    MESSAGE_TOO_LARGE = 10, False, "The batch exceeds the topic's or the broker's maximum message size."
     STALE_CONTROLLER_EPOCH = 11, False, "The controller has moved to another node."
     OFFSET_METADATA_TOO_LARGE = 12, False, "The metadata string of the committed offset is too long."
     NETWORK_EXCEPTION = 13, True, "The connection broke before a response arrived."

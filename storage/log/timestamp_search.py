@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig, max_decompressed_size
 from odradek.protocol.records.batch import (
     DELETE_HORIZON_BIT,
     HEADER_SIZE,
@@ -38,7 +38,6 @@ from odradek.protocol.records.record import find_by_timestamp, read_uncompressed
 from odradek.storage.env.fs import File, FileSystem, read_incrementally
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
 from odradek.storage.log.state import LogState
-from odradek.storage.log.validator import max_decompressed_size
 from odradek.storage.segment.log_file import LogFile, intact_span, parse_header_any_magic
 from odradek.storage.segment.names import LOG_SUFFIX
 from odradek.storage.segment.segment import LogSegment, SegmentSnapshot

@@ -20,7 +20,7 @@ Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for 
 import time
 from typing import Final, NoReturn
 
-from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig, max_decompressed_size
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CODEC_MASK,
@@ -65,8 +65,6 @@ UNRESTRICTED_PRODUCE_VERSION: Final = 99
 _MIN_ZSTD_PRODUCE_VERSION: Final = 7
 _MAX_INT64: Final = (1 << 63) - 1
 _TIMESTAMP_OVERFLOW_MESSAGE: Final = "A record timestamp does not fit 64 bits"
-_DECOMPRESSED_SIZE_FACTOR: Final = 4
-"""A batch may decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
 _MAX_INLINE_BYTES: Final = 2 * 1024 * 1024
 _MAX_INLINE_SLOW_PATH_BYTES: Final = 4096
 """Largest records that are converted to another codec, or decoded to collect per-record errors, on the event loop."""
@@ -279,15 +277,6 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
 def get_target_codec(config: LogConfig, codec: int) -> int:
     """Return the codec with which a log stores a data batch that was produced with `codec`."""
     return codec if config.compression_type == "producer" else _CODECS[config.compression_type]
-
-
-def max_decompressed_size(config: LogConfig) -> int:
-    """Return the maximum decompressed size of one batch's records in bytes.
-
-    Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
-    """
-    topic_limit = min(_DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes, config.max_request_bytes)
-    return max(config.max_decompressed_batch_bytes, topic_limit)
 
 
 def _decompress_records(
