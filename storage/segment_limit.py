@@ -54,7 +54,10 @@ class SegmentLimit:
         """Return whether a log of this topic that has `count` small segments may get another. If not, record a hit."""
         limit, tenant = self._limit, self._find_tenant(topic)
         guaranteed = max(limit.maximum // 10 // max(self._count_logs(), 1), MIN_SEGMENTS_PER_LOG)
-        if count < limit.maximum // 50 and (count < guaranteed or limit.available(tenant) > 0):
+        ceiling = max(limit.maximum // 50, min(limit.maximum, MIN_SEGMENTS_PER_LOG))
+        if count < ceiling and (
+            count < guaranteed or limit.available(tenant) > 0
+        ):
             return True
         limit.record_hit(tenant)
         return False

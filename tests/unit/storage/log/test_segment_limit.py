@@ -69,6 +69,13 @@ def test_a_log_gets_its_tenants_share_but_at_most_2_percent_and_at_least_an_equa
     log.close()
 
 
+def test_a_very_low_limit_leaves_a_log_its_guaranteed_segments(open_log):
+    log = open_log(stats=limit_to(ResourceLimit("segments", 40)), segment_ms=1)
+    append_spaced(log, 8)
+    assert log.count_small_segments() == 2
+    log.close()
+
+
 def test_compaction_continues_on_a_broker_with_many_logs_whose_tenant_is_at_the_limit(open_log, fs, clock):
     limit = ResourceLimit("segments", 100_000)
     limit.add(90_000, "owner")
