@@ -248,6 +248,7 @@ class LogDirMonitor:
         disk.emergency_bytes = min(MAX_EMERGENCY_BYTES, limit_bytes)
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.allocate_emergency_space()
+        disk.spare_bytes = space.usable_bytes - min_free_bytes
         disk.is_low = space.usable_bytes < min_free_bytes + min(LOW_SPACE_BYTES, space.total_bytes // 5)
         if space.usable_bytes < min_free_bytes:
             disk.is_full = True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import closing, suppress
@@ -43,6 +44,7 @@ class Disk:
         self.queue = IoQueue(path, threads) if is_isolated else None
         self.is_full = False  # set by any thread, and cleared by the directory monitor
         self.is_low = False  # caches should shrink; written by the directory monitor
+        self.spare_bytes = sys.maxsize  # the free space above the minimum; written by the directory monitor
         self.is_stalled = False  # written by the directory monitor
         self.lock_path = ""  # this and `posix` are set once the directory is locked
         self.posix: PosixFileSystem | None = None
@@ -70,6 +72,17 @@ class Disk:
         failure = StorageFailure(f"Log directory {self.path} is {'full' if is_full else 'not responding'}.", self.path)
         failure.__cause__ = DiskFull(errno.ENOSPC, "full") if is_full else DiskBusy(errno.EBUSY, "not responding")
         return failure
+
+    def claim_space(self, size_bytes: int) -> None:
+        """Deduct a deferred write from `spare_bytes`, or raise a transient StorageFailure if it does not fit.
+
+        An accepted write is retried until it succeeds, and each attempt would fill the disk for all other logs.
+        """
+        if size_bytes > self.spare_bytes:
+            failure = StorageFailure(f"Log directory {self.path} has no space for {size_bytes} bytes.", self.path)
+            failure.__cause__ = DiskFull(errno.ENOSPC, "full")
+            raise failure
+        self.spare_bytes -= size_bytes
 
     def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None], *, is_long: bool = False) -> Any:
         """Run a blocking call for a thread that also serves other disks, and abandon it after a short timeout.

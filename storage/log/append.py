@@ -48,6 +48,7 @@ from odradek.protocol.records.control import EndTxnMarker
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
 from odradek.storage.checkpoints.flush_state import create_roll_marker
+from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import (
     CorruptIndex,
@@ -296,10 +297,11 @@ def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> No
 class LogAppender:
     """The append path of one log."""
 
-    __slots__ = ("_config", "_max_segment_ms", "_state")
+    __slots__ = ("_config", "_disk", "_max_segment_ms", "_state")
 
-    def __init__(self, state: LogState) -> None:
+    def __init__(self, state: LogState, disk: Disk) -> None:
         self._state = state
+        self._disk = disk
         self._config: LogConfig | None = None  # the config that _max_segment_ms was derived from
         self._max_segment_ms = 0
 
@@ -373,8 +375,7 @@ class LogAppender:
             if marker is not None and marker.is_abort:
                 self._prepare_abort(segment, header.producer_id)
             if size > state.write_queue.max_inline_bytes and origin is _CLIENT:
-                state.write_queue.written_end_offset = state.written_end_offset  # stale while the queue is empty
-                segment.log.prepare_large_append(batch)
+                self._prepare_large_append(segment, batch, validated)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
@@ -515,6 +516,17 @@ class LogAppender:
             return roll(state, max(first_offset, state.offsets.log_end_offset))
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error
+
+    def _prepare_large_append(self, segment: LogSegment, batch: Buffer, validated: ValidatedBatch) -> None:
+        """Defer the write of a batch, or raise a transient StorageFailure if the disk has no space for it."""
+        state = self._state
+        try:
+            self._disk.claim_space(len(batch))
+        except StorageFailure:
+            state.producers.on_append_failed(validated.header, state.clock.now_ms(), validated.tenant)
+            raise
+        state.write_queue.written_end_offset = state.written_end_offset  # stale while the queue is empty
+        segment.log.prepare_large_append(batch)
 
     def _undo_append(
         self, segment: LogSegment, previous_segment_size: int, base_offset: int, error: Exception

@@ -232,7 +232,7 @@ class LogCopier:
         self._source = source.state
         self.future_log = future_log
         self._future_state = future_log.state
-        self._appender = LogAppender(future_log.state)
+        self._appender = LogAppender(future_log.state, future_log.disk)
         self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None

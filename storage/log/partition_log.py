@@ -87,7 +87,7 @@ class PartitionLog:
         self._state = state
         self._offsets = state.offsets
         self.write_queue = state.write_queue
-        self._appender = LogAppender(state)
+        self._appender = LogAppender(state, self.disk)
         self._reader = LogReader(state)
         self.durability = LogDurability(state)
         self.direct_writes = LogDirectWrites(state)

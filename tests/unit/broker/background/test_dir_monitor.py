@@ -39,6 +39,7 @@ async def test_healthy_directories_stay_online_and_report_disk_space(harness: Mo
     assert harness.host.failed_dirs == []
     assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first), str(harness.second)]
     assert all(0 < space.usable_bytes <= space.total_bytes for space in harness.monitor.disk_space.values())
+    assert all(0 < each.disk.spare_bytes < space.usable_bytes for each, space in harness.monitor.disk_space.items())
 
 
 def remove(path: Path) -> None:

@@ -92,6 +92,15 @@ async def test_partial_write_is_removed_and_not_acknowledged(
     assert await large == [(0, 0) if isinstance(error, DiskFull) else (ErrorCode.KAFKA_STORAGE_ERROR, -1)]
 
 
+async def test_batch_that_does_not_fit_is_rejected_without_affecting_others(gated: GatedProduceHarness) -> None:
+    log = gated.host.create("t").log
+    gated.executors.open()
+    log.disk.spare_bytes = 3 * LARGE // 2
+    assert await gated.send("t", size=LARGE) == [(0, 0)]
+    assert await gated.send("t", size=LARGE) == [(ErrorCode.KAFKA_STORAGE_ERROR, -1)]
+    assert (await gated.send("t"), base_offsets(log), log.disk.is_full) == ([(0, 1)], [0, 1], False)
+
+
 async def test_request_keeps_its_slot_until_its_buffer_is_written(gated: GatedProduceHarness) -> None:
     log = gated.host.create("t", config=LogConfig(compression_type="uncompressed", max_message_bytes=1 << 30)).log
     batch = build_batch([(b"k", bytes(MAX_COPIED_BYTES))], timestamp=NOW_MS, codec=CompressionType.ZSTD)
