@@ -9,8 +9,9 @@
   are processed. Any other request waits for all earlier responses.
 - Processing pauses while the socket cannot accept earlier responses.
 - A request that closes the connection does so after the responses to earlier requests.
-- After EOF, complete requests that were already received are still processed, because an acks=0 producer may close
-  immediately after sending. A pending request is cancelled unless its handler set `context.continues_after_disconnect`.
+- After EOF or a reset, complete requests that were already received are still processed, because an acks=0 producer may
+  close immediately after sending. A pending request is cancelled unless its handler set
+  `context.continues_after_disconnect`.
 
 A frame is one size-prefixed request. A response may contain regions, which are byte ranges of log segments. A region is
 cold if it is not in the page cache, and is then loaded in an executor before it is sent.
@@ -355,8 +356,13 @@ class Connection:
         return bool(self.pending) or self._unmute_timer is not None or bool(self.send_queue)
 
     def is_waiting_for_broker(self) -> bool:
-        """Return True if the client is waiting for the broker: for a request, a disk read or the end of a throttle."""
-        return self._page_load_task is not None if self.send_queue else self.is_busy()
+        """Return True if the client is known to be waiting for a request, a disk read or the end of a throttle.
+
+        While the receive buffer is full, the socket is not read, and the client may have disconnected unnoticed.
+        """
+        if self.send_queue:
+            return self._page_load_task is not None
+        return self.is_busy() and not (self._is_buffer_full or self._eof_received)
 
     def close_if_stalled(self, now: float, timeout_s: float, are_files_scarce: bool) -> bool:
         """Close the connection and return True if it holds a large frame or scarce files for too long."""
@@ -402,6 +408,7 @@ class Connection:
 
     def _unmute(self) -> None:
         self._unmute_timer = None
+        self.last_active = self._resources.loop.time()
         self._resume()
 
     # --- receiving ---
@@ -439,8 +446,10 @@ class Connection:
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
-            self.close()
-            return
+            if not buffered_bytes:
+                self.close()
+                return
+            received_bytes = 0  # as after EOF, the buffered requests are processed first
         self.last_active = self._resources.loop.time()
         if not received_bytes:
             self._eof_received = True

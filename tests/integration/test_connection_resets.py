@@ -66,11 +66,12 @@ def test_a_reset_after_input_closes_the_connection(broker: TlsBroker, protocol: 
 
 
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
-def test_a_produce_request_without_a_response_is_appended_before_the_reset(broker: TlsBroker, protocol: str) -> None:
-    topic_data = [{"name": protocol, "partition_data": [{"index": 0, "records": batches.from_values("x")}]}]
+def test_produce_requests_without_a_response_are_appended_before_the_reset(broker: TlsBroker, protocol: str) -> None:
+    batch = batches.from_values(bytes(3_000_000), codec=batches.GZIP)  # the later requests wait while an executor checks it
+    topic_data = [{"name": protocol, "partition_data": [{"index": 0, "records": batch}]}]
+    request = request_frame("produce", 7, transactional_id=None, acks=0, timeout_ms=1000, topic_data=topic_data)
     with broker.connect() as client:
         client.create_topic(protocol)
-        client.append(protocol, batches.from_values("opens the files"))
-        request = request_frame("produce", 7, transactional_id=None, acks=0, timeout_ms=1000, topic_data=topic_data)
-        send_and_reset(broker, protocol, with_size(request))
-        eventually(lambda: client.end_offset(protocol) == 1 + CONNECTIONS)
+        client.append(protocol, batch)
+        send_and_reset(broker, protocol, with_size(request) * 2)
+        eventually(lambda: client.end_offset(protocol) == 1 + 2 * CONNECTIONS)

@@ -296,6 +296,29 @@ async def test_idle_timeout_skips_connections_with_pending_requests(harness: Ser
     assert await harness.is_closed(waiting)
 
 
+async def test_idle_timeout_closes_a_connection_whose_disconnect_cannot_be_seen(harness: ServerHarness) -> None:
+    (bound,) = harness.open(connections_max_idle_ms=30)
+    peer = await harness.connect(bound)
+    await harness.loop.sock_sendall(peer, frame(b"wait") + frame(bytes(1000)) * 140)
+    await wait_until(lambda: harness.echo.listener_names)
+    peer.close()
+    await wait_until(lambda: harness.server.connection_count == 0)
+
+
+async def test_idle_timeout_closes_a_muted_connection_after_eof(harness: ServerHarness) -> None:
+    def throttle(data: memoryview, context: RequestContext) -> list[bytes]:
+        context.throttle_ms = 3_600_000
+        return [frame(b"muted")]
+
+    (bound,) = harness.open(connections_max_idle_ms=30)
+    harness.echo.execute = throttle
+    peer = await harness.connect(bound)
+    await harness.loop.sock_sendall(peer, frame(b"first") + frame(b"buffered"))
+    assert await harness.receive(peer) == frame(b"muted")
+    peer.close()
+    await wait_until(lambda: harness.server.connection_count == 0)
+
+
 async def test_negative_max_idle_disables_timeout(harness: ServerHarness) -> None:
     (bound,) = harness.open(connections_max_idle_ms=-1)
     peer = await harness.connect(bound)
