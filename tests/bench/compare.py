@@ -28,8 +28,8 @@ from tests.support.cluster import Cluster
 from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
 
 PAIRS_PER_ROUND = 2
-WARM_UP_REQUESTS = 200
-COUNTED_REQUESTS = 4_000
+SAMPLES = 5
+REQUESTS_PER_SAMPLE = 3_000
 
 
 def prepare_small_fetch(bench: Bench, broker: Broker, client: RawClient) -> Workload:
@@ -98,13 +98,17 @@ def count_instructions(bench: Bench, checkout: Path | None) -> dict[str, float]:
     def control(option: str) -> None:
         subprocess.run(["callgrind_control", option, str(broker.pid)], check=True, capture_output=True)
 
+    def count_sample(frames: Sequence[bytes]) -> float:
+        for frame in frames:
+            requests.exchange(client, frame)
+        control("--dump")
+        dump = max(broker.directory.glob("callgrind.out.*.*"), key=lambda path: int(path.suffix[1:]))
+        return int(re.search(r"^totals: (\d+)", dump.read_text(), re.MULTILINE)[1]) / len(frames)
+
     def count(frames: Sequence[bytes]) -> float:
-        for part, option in ((frames[:WARM_UP_REQUESTS], "--zero"), (frames[WARM_UP_REQUESTS:], "--dump")):
-            for frame in part:
-                requests.exchange(client, frame)
-            control(option)
-        dump = max(broker.directory.glob("callgrind.out.*.*")).read_text()
-        return int(re.search(r"^totals: (\d+)", dump, re.MULTILINE)[1]) / len(part)
+        """Return the lowest sample, because the warm-up and periodic jobs add several percent to the others."""
+        size = len(frames) // SAMPLES
+        return min(count_sample(frames[number * size : (number + 1) * size]) for number in range(SAMPLES))
 
     def produce(batch: bytes) -> bytes:
         return client.frame("produce", 9, **produce_values("t", {0: batch}))[1]
@@ -119,7 +123,7 @@ def count_instructions(bench: Bench, checkout: Path | None) -> dict[str, float]:
         broker.start(timeout_s=START_TIMEOUT_S)
         with broker.connect() as client:
             client.create_topic("t")
-            numbers = range(WARM_UP_REQUESTS + bench.scaled(COUNTED_REQUESTS))
+            numbers = range(SAMPLES * bench.scaled(REQUESTS_PER_SAMPLE))
             build = partial(batches.from_values, bytes(100), timestamp=requests.now_ms())
             idempotent = partial(build, producer_id=client.producer_id(), producer_epoch=0)
             control("--instr=on")
