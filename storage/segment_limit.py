@@ -29,7 +29,7 @@ class SegmentLimit:
        creates the topics of all applications. Retention and compaction must continue in the logs with few segments
        when another log has used that tenant's share.
     2. It may never have more than 2 % of the limit, because some operations, such as deleting the log, process all its
-       segments in one step of the event loop.
+       segments in one step of the event loop. A very low limit still allows MIN_SEGMENTS_PER_LOG.
 
     Args:
         limit: The maximum and the usage, which the broker corrects periodically. None means no limit.
@@ -55,9 +55,7 @@ class SegmentLimit:
         limit, tenant = self._limit, self._find_tenant(topic)
         guaranteed = max(limit.maximum // 10 // max(self._count_logs(), 1), MIN_SEGMENTS_PER_LOG)
         ceiling = max(limit.maximum // 50, min(limit.maximum, MIN_SEGMENTS_PER_LOG))
-        if count < ceiling and (
-            count < guaranteed or limit.available(tenant) > 0
-        ):
+        if count < ceiling and (count < guaranteed or limit.available(tenant) > 0):
             return True
         limit.record_hit(tenant)
         return False

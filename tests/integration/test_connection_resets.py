@@ -67,7 +67,8 @@ def test_a_reset_after_input_closes_the_connection(broker: TlsBroker, protocol: 
 
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
 def test_produce_requests_without_a_response_are_appended_before_the_reset(broker: TlsBroker, protocol: str) -> None:
-    batch = batches.from_values(bytes(3_000_000), codec=batches.GZIP)  # the later requests wait while an executor checks it
+    # The second request waits in the receive buffer while an executor decompresses the first.
+    batch = batches.from_values(bytes(3_000_000), codec=batches.GZIP)
     topic_data = [{"name": protocol, "partition_data": [{"index": 0, "records": batch}]}]
     request = request_frame("produce", 7, transactional_id=None, acks=0, timeout_ms=1000, topic_data=topic_data)
     with broker.connect() as client:
