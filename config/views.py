@@ -114,6 +114,14 @@ class LogConfig:
     page_cache_budget_bytes: int | None = _log_key("odradek.log.page.cache.budget.bytes")
 
     @property
+    def max_decompressed_size(self) -> int:
+        """The maximum decompressed size of one batch's records in bytes.
+
+        Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
+        """
+        return max(self.max_decompressed_batch_bytes, min(4 * self.max_message_bytes, self.max_request_bytes))
+
+    @property
     def has_remote_tier(self) -> bool:
         """Whether records may be only in the remote tier, with tiered storage or in cluster mode."""
         return self.remote_storage_enable or self.is_cache
@@ -522,23 +530,12 @@ _CACHE_FIELDS: dict[str, Any] = {
 }
 """The fields whose keys have no effect in cluster mode, and their values there."""
 
-_DECOMPRESSED_SIZE_FACTOR = 4
-"""A batch may decompress to this multiple of max.message.bytes. See `max_decompressed_size`."""
 MAX_CLUSTER_BATCH_BYTES = 16 * 1024 * 1024
 """In cluster mode, a topic can raise its batch size only to this or to the broker's message.max.bytes, because the
 write-ahead log copies each batch several times on the event loop."""
 
 _LOG_KEYS_BY_FIELD: dict[str, str] = {f.name: f.metadata["key"] for f in fields(LogConfig) if f.metadata}
 _FIELDS_BY_TOPIC_KEY = {name: attribute for attribute, name in _LOG_KEYS_BY_FIELD.items() if name in TOPIC_KEYS}
-
-
-def max_decompressed_size(config: LogConfig) -> int:
-    """Return the maximum decompressed size of one batch's records in bytes.
-
-    Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
-    """
-    topic_limit = min(_DECOMPRESSED_SIZE_FACTOR * config.max_message_bytes, config.max_request_bytes)
-    return max(config.max_decompressed_batch_bytes, topic_limit)
 
 
 def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
@@ -585,5 +582,5 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
         ceiling = max(MAX_CLUSTER_BATCH_BYTES, inherited.max_message_bytes)
         if changed["max_message_bytes"] > ceiling:  # the limit on the decompressed size is not lowered
             uncapped = replace(inherited, **changed)
-            changed |= {"max_message_bytes": ceiling, "max_decompressed_batch_bytes": max_decompressed_size(uncapped)}
+            changed |= {"max_message_bytes": ceiling, "max_decompressed_batch_bytes": uncapped.max_decompressed_size}
     return replace(inherited, **changed) if changed else inherited

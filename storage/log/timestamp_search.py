@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig, max_decompressed_size
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
 from odradek.protocol.records.batch import (
     DELETE_HORIZON_BIT,
     HEADER_SIZE,
@@ -364,7 +364,7 @@ def find_in_batch(
             if record.timestamp >= timestamp and record.offset >= start_offset:
                 return record.timestamp, record.offset
         return None
-    record_bytes = read_uncompressed_records(batch, 0, header, max_size=max_decompressed_size(config), pooled=pooled)
+    record_bytes = read_uncompressed_records(batch, 0, header, max_size=config.max_decompressed_size, pooled=pooled)
     limit = config.max_decompressed_message_bytes if header.codec else NO_DECOMPRESSED_LIMIT
     return find_by_timestamp(header, record_bytes, timestamp, start_offset, max_body_bytes=limit)
 

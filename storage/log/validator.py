@@ -20,7 +20,7 @@ Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for 
 import time
 from typing import Final, NoReturn
 
-from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig, max_decompressed_size
+from odradek.config.views import NO_DECOMPRESSED_LIMIT, LogConfig
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import (
     CODEC_MASK,
@@ -283,7 +283,7 @@ def _decompress_records(
     codec: int, payload: memoryview, header: BatchHeader, config: LogConfig, inline: bool, pooled: bool
 ) -> bytes:
     """Decompress the records, enforcing the batch limit and the optional per-record limit."""
-    max_size = max_decompressed_size(config)
+    max_size = config.max_decompressed_size
     if config.compression_type == "uncompressed":
         max_size = min(max_size, config.max_message_bytes)  # anything larger could not be stored
     try:

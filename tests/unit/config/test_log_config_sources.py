@@ -12,7 +12,7 @@ from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import SourcedValue
 from odradek.config.validation import validate_broker_configs, validate_topic_configs
-from odradek.config.views import LogConfig, build_log_config, max_decompressed_size
+from odradek.config.views import LogConfig, build_log_config
 
 LONG_MAX = 2**63 - 1
 INT_MAX = 2**31 - 1
@@ -349,4 +349,4 @@ def test_only_the_broker_config_can_allow_very_large_batches_in_a_cluster(
         static["odradek.cluster.postgres.url"] = "postgresql://localhost/odradek"
     config = build_log_config(resolver(static), {"max.message.bytes": str(topic_mib << 20)})
     assert config.max_message_bytes == expected_mib << 20
-    assert max_decompressed_size(config) == min(max(4 * topic_mib, 64), 100) << 20
+    assert config.max_decompressed_size == min(max(4 * topic_mib, 64), 100) << 20

@@ -38,6 +38,8 @@ CONFIG_CLASSES = (
 # Fields that are read only through methods of their config class.
 READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "zstd")} | {
     "delivery_mode",
+    "max_decompressed_batch_bytes",
+    "max_request_bytes",
 }
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {
