@@ -53,7 +53,11 @@ RESTRICTED_THRESHOLD_BYTES: Final = 4 * 1024
 """Replaces LARGE_FRAME_THRESHOLD_BYTES, and limits each read, while receive buffers use too much memory."""
 CONTENDED_TIMEOUT_FRACTION: Final = 0.1
 """The fraction of the stall timeout that applies while other clients need a connection's resources."""
-MAX_PIPELINED_REQUESTS: Final = 64
+MAX_PIPELINED_REQUESTS: Final = 1024
+"""librdkafka sends one partition per request, so hundreds of requests arrive during an upload to the object store."""
+GUARANTEED_PIPELINED_REQUESTS: Final = 64
+"""Each further one counts PIPELINED_REQUEST_BYTES as buffered, and is processed only if that memory is plentiful."""
+PIPELINED_REQUEST_BYTES: Final = 3 * 1024
 MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 """Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
 MAX_UNSENT_BYTES: Final = 1024 * 1024
@@ -250,6 +254,8 @@ class Connection:
         "_login_timeout_s",
         "_login_timer",
         "_page_load_task",
+        "_pending_bytes",
+        "_pipeline_memory_bytes",
         "_reserved_at",
         "_resources",
         "_resources_after_login",
@@ -299,6 +305,8 @@ class Connection:
         self.large_frame: memoryview | None = None  # the large frame being received, a view of that buffer
         self.large_frame_received_bytes = 0
         self.pending: list[PendingRequest] = []  # in request order
+        self._pending_bytes = 0  # the sum of their `size_bytes`
+        self._pipeline_memory_bytes = 0  # see GUARANTEED_PIPELINED_REQUESTS
         self._unmute_timer: asyncio.TimerHandle | None = None  # set while muted
         self._is_resume_scheduled = False
         self._page_load_task: asyncio.Task[None] | None = None  # loads the next region into the page cache
@@ -485,6 +493,14 @@ class Connection:
             else:
                 self.close()
 
+    def _count_pipeline(self) -> None:
+        """Account for the pending requests beyond the guaranteed ones."""
+        excess = len(self.pending) - GUARANTEED_PIPELINED_REQUESTS
+        size = excess * PIPELINED_REQUEST_BYTES if excess > 0 else 0
+        if size != self._pipeline_memory_bytes:
+            self._resources.request_memory.add_buffered(size - self._pipeline_memory_bytes, self.context.tenant)
+            self._pipeline_memory_bytes = size
+
     def on_frame_reserved(self, size: int) -> None:
         """Continue with the frame that was waiting for memory."""
         self._is_waiting_for_memory = False
@@ -573,7 +589,8 @@ class Connection:
             and end - start >= _API_KEY_BYTES
             and buffer[start] << 8 | buffer[start + 1] == pending[0].context.api_key
             and len(pending) < MAX_PIPELINED_REQUESTS
-            and sum(request.size_bytes for request in pending) < MAX_PIPELINED_BYTES
+            and (len(pending) < GUARANTEED_PIPELINED_REQUESTS or self._resources.request_memory.is_plentiful())
+            and self._pending_bytes < MAX_PIPELINED_BYTES
         ):
             return False
         return self.send_queue.size_bytes < MAX_UNSENT_BYTES or self._flush()
@@ -596,7 +613,7 @@ class Connection:
         if isinstance(result, PendingRequest):
             result.connection = self
             result.size_bytes = len(frame)
-            self.pending.append(result)
+            self._add_pending(result)
             if result.handler is not None:
                 task = self._resources.tasks.spawn(f"request-{self.id}", result.handler)
                 result.waiter = task
@@ -623,7 +640,12 @@ class Connection:
         if isinstance(outcome, list):
             request.is_pipelined = True
             request.size_bytes = sum(len(buffer) for buffer in outcome)
+        self._add_pending(request)
+
+    def _add_pending(self, request: PendingRequest) -> None:
         self.pending.append(request)
+        self._pending_bytes += request.size_bytes
+        self._count_pipeline()
 
     def _deliver(self, outcome: list[Any] | Exception) -> None:
         if isinstance(outcome, list):
@@ -645,8 +667,9 @@ class Connection:
         if isinstance(request.outcome, list):
             request.is_pipelined = True  # it stays pending only if it is behind a pipelined request
         while pending and (outcome := pending[0].outcome) is not None:
-            del pending[0]
+            self._pending_bytes -= pending.pop(0).size_bytes
             self._deliver(outcome)
+        self._count_pipeline()
         if pending or self.recv_buffer:
             # One flush usually completes several pipelined requests, whose responses then share a system call. Buffered
             # requests get a new time slice, because the one that has just finished may have used up the current one.
@@ -782,6 +805,7 @@ class Connection:
         for request in self.pending:
             request.abandon()
         self.pending.clear()
+        self._count_pipeline()
         if self._unmute_timer is not None:
             self._unmute_timer.cancel()
         if self._login_timer is not None:

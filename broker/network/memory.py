@@ -3,6 +3,7 @@
 `queued.max.request.bytes` has three independent pools, so that one kind of request cannot block another:
 
 - A quarter is for the connections' receive buffers. When it is used up, connections read only a little at a time.
+  Long pipelines of Produce requests may use half of it.
 - A quarter is for large frames of up to POOLED_BUFFER_BYTES, which include the requests of ordinary producers.
 - Half is for frames above that size.
 
@@ -156,6 +157,10 @@ class RequestMemory:
         self._buffered_bytes += delta_bytes
         self._limit.add(delta_bytes, tenant)
         self.is_buffering_restricted = self._buffered_bytes > self._max_buffered_bytes
+
+    def is_plentiful(self) -> bool:
+        """Return whether half of the receive buffers' pool is free, so that an optional use cannot restrict others."""
+        return self._buffered_bytes < self._max_buffered_bytes // 2
 
     def try_add_buffered(self, delta_bytes: int, tenant: str) -> bool:
         """Like `add_buffered`, but record a hit and return False if growth would exceed the tenant's share."""

@@ -9,12 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.network.connection import MAX_PIPELINED_BYTES, MAX_PIPELINED_REQUESTS
+from odradek.broker.network.connection import (
+    GUARANTEED_PIPELINED_REQUESTS,
+    MAX_PIPELINED_BYTES,
+    MAX_PIPELINED_REQUESTS,
+    PIPELINED_REQUEST_BYTES,
+)
+from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.stats import count_pending_requests
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
+from odradek.storage.limits import ResourceLimit
 from tests.support.clocks import NOW_MS, advance_loop_time
 from tests.support.log_dir_moves import LogDirMoveHarness
 from tests.support.partition_host import NODE_ID, OTHER_ID
@@ -81,6 +88,21 @@ async def test_pipeline_is_bounded_by_requests_and_bytes(server, peer, partition
     assert partition.log.log_end_offset == limit and partition.durability.has_append_capacity
     await finish_flushes(server, peer)
     assert peer.results == accepted(*range(limit + 3))
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_long_pipelines_share_a_part_of_the_request_memory(server, partition, is_reset):
+    limit = ResourceLimit("requests", 8 * 100 * PIPELINED_REQUEST_BYTES)
+    server.resources.request_memory = RequestMemory(limit)
+    first, second = server.connect(), server.connect()
+    await first.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
+    await second.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
+    assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + 100
+    assert not server.resources.request_memory.is_buffering_restricted
+    if is_reset:
+        first.connection.close()
+    await finish_flushes(server, second)
+    assert (len(second.results), limit.used) == (GUARANTEED_PIPELINED_REQUESTS + 100, 0)
 
 
 async def test_completed_requests_count_towards_the_bound(server, peer, partition):
