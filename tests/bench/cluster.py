@@ -8,6 +8,9 @@ Kafka is warmed up until its JIT compilers are quiet. Odradek's throughput inclu
 has left in the write-ahead log.
 
 The compared sides take turns, and a ratio is that of their medians.
+
+The parts named cloud-* run without Kafka. Proxies add 2 ms to each PostgreSQL reply, 30 ms to each GET and 60 ms to
+each PUT.
 """
 
 import argparse
@@ -32,6 +35,7 @@ from odradek.broker.remote.cloud_backend import PART_BYTES
 from tests.bench.harness import generators, process
 from tests.bench.harness.bench import Bench, alternate
 from tests.bench.harness.brokers import SINGLE_NODE, KafkaBroker, connect
+from tests.bench.harness.cloud import PUT_MS, Cloud, run_cloud
 from tests.bench.harness.generators import LOADGEN, RECORDS
 from tests.bench.harness.report import log, percentile
 from tests.bench.harness.requests import MIB
@@ -62,6 +66,15 @@ INLINE_BUDGET_KEY = "odradek.cluster.wal.inline.bytes.per.second"
 INLINE_BUDGETS = {"inline": str(1 << 40), "object": "0"}
 LOAD_TURNS = {"inline": 2, "object": 3}
 """In multiples of --seconds, so that a turn spans several offloads."""
+LIBRDKAFKA_SETTINGS = {"linger.ms": 0, "enable.idempotence": True}
+DEFAULT_TASK_DELAY = {"log.initial.task.delay.ms": "30000"}
+"""Test brokers postpone log maintenance, which includes the periodic flush."""
+CLOUD_PARTITIONS = 300
+CLOUD_RECORD_BYTES = 10_000
+CLOUD_TURN = 5
+"""In multiples of --seconds, so that a turn includes an offload."""
+CLOUD_TARGETS = {(30, "p50"): "ratio <= 3, aim 2", (30, "p99"): "ratio <= 8, aim 4"}
+"""By MB/s and percentile."""
 MOVE_TARGET = "<= 2, aim 0.5"
 TIMEOUT_S = 90
 
@@ -111,12 +124,19 @@ class Testbed:
         return {}
 
     @contextlib.contextmanager
-    def run_cluster(self, properties: Mapping[str, str] | None = None) -> Iterator[Cluster]:
+    def run_cluster(
+        self, properties: Mapping[str, str] | None = None, *, cloud: Cloud | None = None
+    ) -> Iterator[Cluster]:
         """Run three brokers with the default timeouts. Leaders stay where they are assigned."""
         overrides = dict(entry.split("=", 1) for entry in self.bench.options.set)
         properties = {"auto.leader.rebalance.enable": "false", **(properties or {}), **overrides}
         with self.bench.create_directory() as home:
-            cluster = Cluster(home, self.postgres, properties, s3=self.seaweedfs.new_location())
+            s3 = self.seaweedfs.new_location()
+            cluster = Cluster(home, self.postgres, properties, s3=s3)
+            if cloud:
+                url = self.postgres.url(cluster.database, port=cloud.postgres_port)
+                cluster.properties["odradek.cluster.postgres.url"] = url
+                cluster.environment.update(s3._replace(endpoint=cloud.store_endpoint).environment)
             for name in DEFAULT_PROPERTIES:
                 del cluster.properties[name]
             try:
@@ -134,6 +154,16 @@ class Testbed:
                 kill(cluster.brokers)
                 self.postgres.query(f"DROP DATABASE {cluster.database} WITH (FORCE)")
 
+    @contextlib.contextmanager
+    def run_cloud_cluster(self, properties: Mapping[str, str] = {}) -> Iterator[tuple[Cluster, Cloud]]:
+        """End Kafka, and run three brokers that reach PostgreSQL and SeaweedFS with cloud latencies."""
+        self.kafka_processes.close()
+        with (
+            run_cloud(self.postgres.port, self.seaweedfs.endpoint) as cloud,
+            self.run_cluster({**DEFAULT_TASK_DELAY, **properties}, cloud=cloud) as cluster,
+        ):
+            yield cluster, cloud
+
     def count(self, cluster: Cluster) -> Counter[str]:
         """Return the cumulative costs of a cluster. Subtracting two results gives those of the time in between."""
         # A WAL object is one PUT. A large pack is a multipart upload, which has two more requests than parts.
@@ -148,11 +178,14 @@ class Testbed:
         names = ("postgres_wal_bytes", "heartbeats", "wal_objects", "packs", "pack_requests")
         counts = Counter(dict(zip(names, map(float, cluster.query(query)[0]), strict=True)))
         counts.update(read_metrics(*cluster.brokers.values()))
-        postmaster = (self.postgres.data_directory / "postmaster.pid").read_text(encoding="utf-8").split()[0]
-        counts["postgres_cpu_ms"] = 1000 * process.cpu_seconds(int(postmaster))
-        counts["broker_cpu_ms"] = 1000 * sum(process.cpu_seconds(broker.pid) for broker in cluster.brokers.values())
+        counts["postgres_cpu_ms"] = 1000 * process.cpu_seconds(self.postgres.pid)
+        counts["broker_cpu_ms"] = 1000 * read_broker_cpu_s(cluster)
         counts["seconds"] = time.monotonic()
         return counts
+
+
+def read_broker_cpu_s(cluster: Cluster) -> float:
+    return sum(process.cpu_seconds(broker.pid) for broker in cluster.brokers.values())
 
 
 def read_metrics(*brokers: BrokerProcess) -> Counter[str]:
@@ -161,6 +194,8 @@ def read_metrics(*brokers: BrokerProcess) -> Counter[str]:
         "commits": "odradek_cluster_wal_commit_seconds_count",
         "commit_s": "odradek_cluster_wal_commit_seconds_sum",
         "bytes": "odradek_cluster_wal_committed_bytes_total",
+        "uploads": "odradek_cluster_wal_upload_seconds_count",
+        "upload_s": "odradek_cluster_wal_upload_seconds_sum",
         "offloads": "odradek_cluster_checkpoint_seconds_count",
         "offload_s": "odradek_cluster_checkpoint_seconds_sum",
         "wal_bytes": "odradek_cluster_wal_size_bytes",
@@ -206,8 +241,10 @@ def replicas_led_by(leader: int) -> list[int]:
     return [leader, *(node_id for node_id in NODE_IDS if node_id != leader)]
 
 
-def create_topic(brokers: Brokers, name: str, leaders: Sequence[int], configs: Mapping[str, str] | None = None) -> None:
-    """Create a topic with three replicas and the given leaders, and wait until each partition accepts a write."""
+def request_topic(
+    brokers: Brokers, name: str, leaders: Sequence[int], configs: Mapping[str, str] | None = None
+) -> None:
+    """Send CreateTopics for a topic with three replicas and the given leaders."""
     orders = {leader: itertools.cycle(itertools.permutations(replicas_led_by(leader)[1:])) for leader in NODE_IDS}
     topic = {
         "name": name,
@@ -222,11 +259,34 @@ def create_topic(brokers: Brokers, name: str, leaders: Sequence[int], configs: M
     with connect(brokers[1]) as client:
         response = client.request("create_topics", 7, topics=[topic], timeout_ms=TIMEOUT_S * 1000)
     assert response.topics[0].error_code == 0, response
+
+
+def create_topic(brokers: Brokers, name: str, leaders: Sequence[int], configs: Mapping[str, str] | None = None) -> None:
+    """Create a topic with the given leaders, and wait until each partition accepts a write."""
+    request_topic(brokers, name, leaders, configs)
     write_to_all(brokers.values(), name, range(len(leaders)))
+
+
+def create_empty_topic(brokers: Brokers, name: str, partitions: int) -> None:
+    """Create a topic with `spread_leaders`, and wait until each partition is served."""
+    request_topic(brokers, name, spread_leaders(partitions))
+
+    def is_served(leader: int) -> bool:
+        rows = [{"partition_index": index, "timestamp": -1} for index in partitions_led_by(leader, partitions)]
+        with connect(brokers[leader]) as client:
+            response = client.request("list_offsets", 1, replica_id=-1, topics=[{"name": name, "partitions": rows}])
+        return all(row.error_code == 0 for topic in response.topics for row in topic.partitions)
+
+    for leader in NODE_IDS:
+        eventually(functools.partial(is_served, leader), timeout_s=TIMEOUT_S, interval_s=0.2)
 
 
 def spread_leaders(partitions: int) -> list[int]:
     return [NODE_IDS[index % len(NODE_IDS)] for index in range(partitions)]
+
+
+def partitions_led_by(leader: int, partitions: int) -> list[int]:
+    return [index for index, node_id in enumerate(spread_leaders(partitions)) if node_id == leader]
 
 
 def write_to_all(brokers: Iterable[BrokerProcess], topic: str, partitions: Iterable[int], pause_s: float = 0.1) -> None:
@@ -295,30 +355,48 @@ def start_franz_go(
 
 
 @contextlib.contextmanager
-def start_librdkafka(broker: BrokerProcess, topic: str) -> Iterator[Callable[[float], Mapping[str, float]]]:
-    settings = {"linger.ms": 0, "enable.idempotence": True, "socket.nagle.disable": True, "message.timeout.ms": 30_000}
+def start_librdkafka(
+    broker: BrokerProcess,
+    topic: str,
+    rate: float = RECORDS_PER_S,
+    settings: Mapping[str, object] = LIBRDKAFKA_SETTINGS,
+    records: Sequence[Sequence[bytes]] = (),
+) -> Iterator[Callable[[float], Mapping[str, float]]]:
+    """Yield a function that produces `records`, which are keys and values, at a fixed rate for some seconds.
+
+    It returns percentiles in milliseconds, and the records per second that were offered and acknowledged.
+    """
+    settings = {"socket.nagle.disable": True, "message.timeout.ms": 30_000, **settings}
     producer = confluent_kafka.Producer({"bootstrap.servers": broker.bootstrap, "log_level": 2, **settings})
-    records = generators.read_records(BATCH_RECORDS)
+    records = records or generators.read_records(BATCH_RECORDS)
 
     def run(seconds: float) -> Mapping[str, float]:
-        count, results = int(seconds * RECORDS_PER_S), []
+        count, results = int(seconds * rate), []
+        delivery_times: list[float] = []
 
         def on_delivery(error: object, message: confluent_kafka.Message) -> None:
             results.append(None if error else message.latency() * 1000)
+            delivery_times.append(time.monotonic())
 
-        def send() -> None:
+        def send() -> float:
             start = time.monotonic()
             for index, (key, value) in zip(range(count), itertools.cycle(records)):
-                time.sleep(max(0.0, start + index / RECORDS_PER_S - time.monotonic()))
+                time.sleep(max(0.0, start + index / rate - time.monotonic()))
                 producer.produce(topic, value, key, on_delivery=on_delivery)
+            return time.monotonic() - start
 
         with ThreadPoolExecutor(1) as pool:
             sender = pool.submit(send)
             while len(results) < count and not (sender.done() and sender.exception()):
                 producer.poll(0.05)
-            sender.result()
+            send_s = sender.result()
         assert None not in results, "records were not delivered"
-        return {"p50": percentile(results, 50), "p99": percentile(results, 99)}
+        return {
+            "p50": percentile(results, 50),
+            "p99": percentile(results, 99),
+            "offered": count / send_s,
+            "achieved": count / (delivery_times[-1] - delivery_times[0]),
+        }
 
     yield run
 
@@ -585,7 +663,7 @@ def measure_failover(brokers: Brokers, victim: int, partitions: int) -> float:
 
 def run_failover(testbed: Testbed, bench: Bench) -> None:
     """Kill one broker on each side, once. For Kafka it is not the active controller, which would take longer."""
-    partitions, ours, theirs = bench.options.partitions, [], []
+    partitions, ours, theirs = bench.scaled(bench.options.partitions), [], []
     if kafka := testbed.kafka:
         with bench.attempt("failover of Kafka"), testbed.kafka_processes, connect(kafka[1]) as client:
             topics = [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]
@@ -642,7 +720,61 @@ def run_move(testbed: Testbed, bench: Bench) -> None:
             bench.add("Reading its first record after a move", "s", read_s)
 
 
-PARTS = {"latency": run_latency, "throughput": run_throughput, "failover": run_failover, "move": run_move}
+# --- cloud latencies ---
+
+
+def read_cpu_s(testbed: Testbed, cluster: Cluster, cloud: Cloud) -> dict[str, float]:
+    """Return the cumulative CPU seconds of everything that shares the machine. The client is this process."""
+    return {
+        "brokers": read_broker_cpu_s(cluster),
+        "PostgreSQL": process.cpu_seconds(testbed.postgres.pid),
+        "SeaweedFS": process.cpu_seconds(testbed.seaweedfs.pid),
+        "PostgreSQL proxy": process.cpu_seconds(cloud.postgres_proxy.pid),
+        "store proxy": process.cpu_seconds(cloud.store_proxy.pid),
+        "client": time.process_time(),
+        "idle": process.machine_idle_seconds(),
+    }
+
+
+def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
+    """Time keyed 10 KB records at fixed rates. Idempotence is off, because it limits the requests in flight."""
+    seconds, value = bench.options.seconds, os.urandom(CLOUD_RECORD_BYTES)
+    records = [(b"key-%d" % number, value) for number in range(100 * CLOUD_PARTITIONS)]
+    with testbed.run_cloud_cluster() as (cluster, cloud):
+        create_empty_topic(cluster.brokers, "cloud", CLOUD_PARTITIONS)
+        for mb_per_s in alternate(bench.options.rates, bench.rounds):
+            name, rate = f"cloud, {mb_per_s:g} MB/s", mb_per_s * 1e6 / CLOUD_RECORD_BYTES
+            with bench.attempt(name), start_librdkafka(cluster[1], "cloud", rate, {"linger.ms": 10}, records) as run:
+                os.sync()
+                metrics = read_metrics(*cluster.brokers.values())
+                run(seconds)  # connects, and lets the brokers find their busiest partitions
+                before, start = read_cpu_s(testbed, cluster, cloud), time.monotonic()
+                report = run(CLOUD_TURN * seconds)
+                after, elapsed_s = read_cpu_s(testbed, cluster, cloud), time.monotonic() - start
+                used = read_metrics(*cluster.brokers.values()) - metrics
+                log(f"{name}: p50 {report['p50']:.0f} ms, p99 {report['p99']:.0f} ms")
+                for key in ("p50", "p99"):
+                    target = CLOUD_TARGETS.get((mb_per_s, key), "")
+                    bench.add(f"Produce {key}, {name} : a PUT", "ms", report[key], target, reference=PUT_MS)
+                achieved, offered = (report[key] * CLOUD_RECORD_BYTES / 1e6 for key in ("achieved", "offered"))
+                bench.add(f"Achieved rate, {name} : offered rate", "MB/s", achieved, reference=offered)
+                for user, cpu_s in after.items():
+                    bench.add(f"CPU, {name}: {user}", "cores", (cpu_s - before[user]) / elapsed_s)
+                costs = {
+                    "share of the bytes that were inline": (used["inline_bytes"], used["bytes"]),
+                    "mean commit ms": (1000 * used["commit_s"], used["commits"]),
+                    "mean WAL upload ms": (1000 * used["upload_s"], used["uploads"]),
+                }
+                add_costs(bench, name, costs)
+
+
+PARTS = {
+    "latency": run_latency,
+    "throughput": run_throughput,
+    "failover": run_failover,
+    "move": run_move,
+    "cloud-latency": run_cloud_latency,
+}
 """In the order in which they run: the failover ends Kafka."""
 
 
@@ -652,6 +784,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--partitions", type=int, default=1000, help="partitions during the failover")
     parser.add_argument("--gib", type=float, default=5, help="size of the moved partition")
     parser.add_argument("--fill-seconds", type=float, default=110, help="time after which it is moved even if smaller")
+    parser.add_argument("--rates", type=float, nargs="+", default=[12, 20, 30], help="MB/s offered by cloud-latency")
     parser.add_argument("--part-seconds", type=float, default=300, help="time after which a part is abandoned")
     parser.add_argument("--no-kafka", action="store_true", help="measure only Odradek and the bare references")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="properties of Odradek's brokers")
@@ -671,6 +804,8 @@ def run(bench: Bench) -> None:
         finally:
             signal.alarm(0)
 
+    for option in ("seconds", "warm_up_seconds", "gib", "fill_seconds"):
+        vars(bench.options)[option] *= bench.scale
     signal.signal(signal.SIGALRM, on_alarm)
     with contextlib.ExitStack() as stack:
         testbed = Testbed(stack, bench)

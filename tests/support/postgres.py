@@ -39,6 +39,11 @@ class Postgres:
             shutil.chown(self.directory, self._user)
         self.data_directory = self.directory / "data"
 
+    @property
+    def pid(self) -> int:
+        """The process id of the running postmaster."""
+        return int((self.data_directory / "postmaster.pid").read_text(encoding="utf-8").split()[0])
+
     def run(self, program: str, *arguments: object) -> str:
         """Run one of PostgreSQL's programs and return its output."""
         command = [find_program(program), *map(str, arguments)]
@@ -67,9 +72,9 @@ class Postgres:
         self.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def url(self, database: str = "postgres") -> str:
-        """Return the connection URL of a database."""
-        return f"postgresql://{USER}@127.0.0.1:{self.port}/{database}"
+    def url(self, database: str = "postgres", *, port: int | None = None) -> str:
+        """Return the connection URL of a database, optionally with the port of a proxy."""
+        return f"postgresql://{USER}@127.0.0.1:{port or self.port}/{database}"
 
     def query(self, statement: str, database: str = "postgres") -> list[list[str]]:
         """Run SQL with psql and return the rows as text."""

@@ -86,6 +86,12 @@ class SeaweedFS:
         self.endpoint = f"http://127.0.0.1:{self.ports['s3']}"
         self._process: subprocess.Popen[bytes] | None = None
 
+    @property
+    def pid(self) -> int:
+        """The process id of the running server."""
+        assert self._process is not None, "the server is not running"
+        return self._process.pid
+
     def start(self) -> None:
         """Start the server with the tests' credentials, and wait until it stores objects in BUCKET."""
         arguments = ("server", "-s3", "-master.peers=none", "-master.volumeSizeLimitMB=1024", "-volume.max=100")

@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from tests.bench.harness.requests import now_ms
 from tests.support import batches
@@ -30,7 +30,7 @@ class Generator:
         self._process = process
         self._errors = errors
 
-    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, float]:
+    def call(self, argument: float | str, on_poll: Callable[[], None] = lambda: None) -> dict[str, Any]:
         """Run one phase and return its report, calling `on_poll` periodically. Raise if the generator fails."""
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{argument}\n".encode() if isinstance(argument, str) else b"%f\n" % argument)

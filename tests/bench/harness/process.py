@@ -27,6 +27,12 @@ def cpu_seconds(pid: int) -> float:
     return sum(_cpu_ticks(item) for item in tree(pid)) / _TICKS_PER_S
 
 
+def machine_idle_seconds() -> float:
+    """Return the time for which the cores have been idle or waiting for I/O, added up."""
+    idle, iowait = Path("/proc/stat").read_text(encoding="ascii").split()[4:6]
+    return (int(idle) + int(iowait)) / _TICKS_PER_S
+
+
 def _cpu_ticks(pid: int) -> int:
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
