@@ -48,7 +48,7 @@ SUITES = {
     "security": Suite("security", "the cost of TLS and ACLs (10 minutes)", "jvm loadgen rdkafka-produce", rounds=11),
     "share": Suite("share", "share groups against Apache Kafka (6 minutes)", "jvm loadgen", rounds=3),
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),
-    "cluster": Suite("cluster", "against three Kafka nodes (10 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
+    "cluster": Suite("cluster", "against three Kafka nodes (17 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
     "snapshots": Suite(
         "snapshots",
         "cluster snapshots and restore (6 minutes, 20 GiB)",

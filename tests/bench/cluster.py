@@ -10,7 +10,8 @@ has left in the write-ahead log.
 The compared sides take turns, and a ratio is that of their medians.
 
 The parts named cloud-* run without Kafka. Proxies add 2 ms to each PostgreSQL reply, 30 ms to each GET and 60 ms to
-each PUT.
+each PUT. The part many-partitions uses a file:// store. --scale shortens the brokers' periodic intervals in that part
+along with the number of partitions.
 """
 
 import argparse
@@ -38,7 +39,7 @@ from tests.bench.harness.brokers import SINGLE_NODE, KafkaBroker, connect
 from tests.bench.harness.cloud import PUT_MS, Cloud, run_cloud
 from tests.bench.harness.generators import LOADGEN, RECORDS
 from tests.bench.harness.report import log, percentile
-from tests.bench.harness.requests import MIB
+from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.harness.saturation import MAX_JIT_CORES
 from tests.bench.harness.services import run_postgres, run_seaweedfs
 from tests.support import batches
@@ -46,7 +47,8 @@ from tests.support.broker import BrokerProcess
 from tests.support.cluster import DEFAULT_PROPERTIES, Cluster
 from tests.support.metrics_scraper import scrape
 from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually, produce_values
+from tests.support.raw_client import eventually, fetch_row, fetch_values, produce_values
+from tests.support.routing_client import LEADER_ERRORS
 from tests.support.seaweedfs import SeaweedFS
 
 NODE_IDS = (1, 2, 3)
@@ -75,6 +77,26 @@ CLOUD_TURN = 5
 """In multiples of --seconds, so that a turn includes an offload."""
 CLOUD_TARGETS = {(30, "p50"): "ratio <= 3, aim 2", (30, "p99"): "ratio <= 8, aim 4"}
 """By MB/s and percentile."""
+SMALL_RECORD_BYTES = 200
+TRICKLE_PARTITIONS, TRICKLE_OFFLOADS = 100, 120
+TRICKLE_PROPERTIES = {
+    "odradek.cluster.checkpoint.interval.ms": "500",
+    "odradek.cluster.maintenance.interval.ms": "1000",
+    "auto.leader.rebalance.enable": "true",  # the default, so that a restarted broker leads partitions again
+}
+QUIET_STORE_S = 2
+"""Two maintenance intervals of TRICKLE_PROPERTIES."""
+MANY_TOPICS, PARTITIONS_PER_TOPIC = 30, 1000
+PERIODIC_INTERVALS_MS = {
+    "log.initial.task.delay.ms": 30_000,
+    "log.flush.offset.checkpoint.interval.ms": 60_000,
+    "log.flush.start.offset.checkpoint.interval.ms": 60_000,
+    "odradek.cluster.checkpoint.interval.ms": 30_000,
+    "odradek.cluster.maintenance.interval.ms": 60_000,
+}
+"""The defaults of the timers that start background work after a write."""
+IDLE_CORES, IDLE_WINDOW_S, IDLE_WINDOWS = 0.3, 10, 7
+"""The brokers are idle once they have together used fewer cores in consecutive windows that outlast every timer."""
 MOVE_TARGET = "<= 2, aim 0.5"
 TIMEOUT_S = 90
 
@@ -125,15 +147,15 @@ class Testbed:
 
     @contextlib.contextmanager
     def run_cluster(
-        self, properties: Mapping[str, str] | None = None, *, cloud: Cloud | None = None
+        self, properties: Mapping[str, str] | None = None, *, cloud: Cloud | None = None, has_file_store: bool = False
     ) -> Iterator[Cluster]:
         """Run three brokers with the default timeouts. Leaders stay where they are assigned."""
         overrides = dict(entry.split("=", 1) for entry in self.bench.options.set)
         properties = {"auto.leader.rebalance.enable": "false", **(properties or {}), **overrides}
         with self.bench.create_directory() as home:
-            s3 = self.seaweedfs.new_location()
+            s3 = None if has_file_store else self.seaweedfs.new_location()
             cluster = Cluster(home, self.postgres, properties, s3=s3)
-            if cloud:
+            if cloud and s3:
                 url = self.postgres.url(cluster.database, port=cloud.postgres_port)
                 cluster.properties["odradek.cluster.postgres.url"] = url
                 cluster.environment.update(s3._replace(endpoint=cloud.store_endpoint).environment)
@@ -289,9 +311,11 @@ def partitions_led_by(leader: int, partitions: int) -> list[int]:
     return [index for index, node_id in enumerate(spread_leaders(partitions)) if node_id == leader]
 
 
-def write_to_all(brokers: Iterable[BrokerProcess], topic: str, partitions: Iterable[int], pause_s: float = 0.1) -> None:
-    """Offer 1 KiB for each partition to all brokers until one acknowledges it, so that no client backoff is timed."""
-    remaining = dict.fromkeys(partitions, batches.of_size(1024))
+def write_to_all(
+    brokers: Iterable[BrokerProcess], topic: str, partitions: Iterable[int], pause_s: float = 0.1, batch: bytes = b""
+) -> None:
+    """Offer a batch for each partition to all brokers until one acknowledges it, so that no client backoff is timed."""
+    remaining = dict.fromkeys(partitions, batch or batches.of_size(1024))
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(connect(broker)) for broker in brokers]
 
@@ -305,6 +329,13 @@ def write_to_all(brokers: Iterable[BrokerProcess], topic: str, partitions: Itera
             return not remaining
 
         eventually(is_written, timeout_s=TIMEOUT_S, interval_s=pause_s, what=f"writes to {topic}")
+
+
+def write_small_records(brokers: Brokers, topic: str, partitions: int) -> None:
+    """Write one record to each partition of a topic with `spread_leaders`, with one request per leader."""
+    batch = batches.from_values(os.urandom(SMALL_RECORD_BYTES), timestamp=now_ms())
+    for leader, broker in brokers.items():
+        write_to_all([broker], topic, partitions_led_by(leader, partitions), batch=batch)
 
 
 @functools.cache
@@ -768,12 +799,123 @@ def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
                 add_costs(bench, name, costs)
 
 
+def wait_for_empty_wal(cluster: Cluster) -> None:
+    """Unlike `wait_for_offloads`, poll the database, because a scrape costs broker CPU time for every partition."""
+    eventually(lambda: not cluster.query("SELECT 1 FROM odradek.wal LIMIT 1"), timeout_s=TIMEOUT_S, interval_s=0.05)
+
+
+def read_topic(cluster: Cluster, topic: str, end_offset: int) -> float:
+    """Fetch all partitions up to an offset, with one request in flight per leader, and return the seconds."""
+    offsets, start = dict.fromkeys(range(len(cluster.leaders(topic))), 0), time.monotonic()
+    with contextlib.ExitStack() as stack:
+        clients = {node_id: stack.enter_context(connect(broker)) for node_id, broker in cluster.brokers.items()}
+        while offsets:
+            assert time.monotonic() - start < TIMEOUT_S, f"the read is stuck at the offsets {offsets}"
+            leaders, rows = cluster.leaders(topic), defaultdict(list)
+            for partition, offset in offsets.items():
+                rows[leaders[partition]].append(fetch_row(partition, offset, partition_max_bytes=MIB))
+            asked = [node_id for node_id in clients if node_id in rows]
+            for node_id in asked:
+                topics = [{"topic": topic, "partitions": rows[node_id]}]
+                clients[node_id].send("fetch", 11, **fetch_values(topics, version=11, max_wait_ms=500))
+            for node_id in asked:
+                for result in clients[node_id].receive("fetch", 11)[1].responses[0].partitions:
+                    assert result.error_code in (0, *LEADER_ERRORS), result
+                    for batch in batches.parse(result.records or b""):
+                        assert batch.base_offset == offsets[result.partition_index], "records are missing"
+                        offsets[result.partition_index] = batch.next_offset
+            offsets = {partition: offset for partition, offset in offsets.items() if offset < end_offset}
+    return time.monotonic() - start
+
+
+@contextlib.contextmanager
+def measure_requests(bench: Bench, cloud: Cloud, name: str, target: str = "") -> Iterator[None]:
+    """Add rows for the store requests during a block, including the merges and read-ahead that follow it."""
+    before = cloud.count_requests()
+    yield
+    after = cloud.count_requests()
+    while True:
+        time.sleep(QUIET_STORE_S)
+        previous, after = after, cloud.count_requests()
+        if (after - previous).keys() <= {"LIST"}:  # idle brokers list the store periodically
+            break
+    used = after - before
+    log(f"{name}: {dict(used)}")
+    bench.add(f"Store requests {name}", "", used.total(), target)
+    for kind in sorted({"GET", "PUT", *used}):
+        bench.add(f"Store requests {name}: {kind}", "", used[kind])
+
+
+def run_cloud_requests(testbed: Testbed, bench: Bench) -> None:
+    """Write one small record per partition and offload, and read them all before and after a rolling restart."""
+    offloads = bench.scaled(TRICKLE_OFFLOADS)
+    with testbed.run_cloud_cluster(TRICKLE_PROPERTIES) as (cluster, cloud):
+        create_empty_topic(cluster.brokers, "trickle", TRICKLE_PARTITIONS)
+        name = f"to write {TRICKLE_PARTITIONS} partitions in {offloads} offloads"
+        with measure_requests(bench, cloud, name, "<= 800, aim 400"):
+            for _ in range(offloads):
+                write_small_records(cluster.brokers, "trickle", TRICKLE_PARTITIONS)
+                wait_for_empty_wal(cluster)
+        with measure_requests(bench, cloud, "to read them before a restart"):
+            warm_s = read_topic(cluster, "trickle", offloads)
+        with measure_requests(bench, cloud, "during a rolling restart"):
+            for node_id in NODE_IDS:
+                cluster.restart(node_id)
+                cluster.wait_until_balanced()
+        with measure_requests(bench, cloud, "to read them after the restart", "<= 150, aim 0"):
+            cold_s = read_topic(cluster, "trickle", offloads)
+        bench.add("Reading them after the restart : before it", "s", cold_s, reference=warm_s)
+
+
+# --- many partitions ---
+
+
+def wait_until_idle(cluster: Cluster, window_s: float) -> float:
+    """Wait for IDLE_WINDOWS quiet windows in a row, and return the brokers' CPU seconds in those."""
+    readings = [read_broker_cpu_s(cluster)]
+    while len(readings) <= IDLE_WINDOWS:
+        time.sleep(window_s)
+        readings.append(read_broker_cpu_s(cluster))
+        if (cores := (readings[-1] - readings[-2]) / window_s) > IDLE_CORES:
+            log(f"the brokers are busy: {cores:.2f} cores")
+            del readings[:-1]
+    return readings[-1] - readings[0]
+
+
+def run_many_partitions(testbed: Testbed, bench: Bench) -> None:
+    """Write one record to each partition, and measure the brokers' CPU time until their background work has ended."""
+    testbed.kafka_processes.close()
+    topics, partitions = [f"many-{n}" for n in range(MANY_TOPICS)], max(bench.scaled(PARTITIONS_PER_TOPIC), 3)
+    properties = {key: str(bench.scaled(interval_ms)) for key, interval_ms in PERIODIC_INTERVALS_MS.items()}
+    with testbed.run_cluster(properties, has_file_store=True) as cluster:
+        started = read_broker_cpu_s(cluster)
+        for topic in topics:
+            create_empty_topic(cluster.brokers, topic, partitions)
+        created = read_broker_cpu_s(cluster)
+        for topic in topics:
+            write_small_records(cluster.brokers, topic, partitions)
+        written = read_broker_cpu_s(cluster)
+        log(f"creating took {created - started:.1f} CPU seconds, and writing {written - created:.1f}")
+        wait_for_empty_wal(cluster)
+        idle_s = wait_until_idle(cluster, IDLE_WINDOW_S * bench.scale)
+        ended = read_broker_cpu_s(cluster)
+        name = f"Broker CPU, {MANY_TOPICS * partitions:,} partitions"
+        bench.add(f"{name}: creating them", "s", created - started)
+        bench.add(f"{name}: one record in each, until idle", "s", ended - created, "<= 25, aim 10")
+        bench.add(f"{name}: of that, writing", "s", written - created)
+        bench.add(f"{name}: of that, in the background", "s", ended - written - idle_s)
+        bench.add(f"{name}: of that, the last {IDLE_WINDOWS * IDLE_WINDOW_S * bench.scale:g} s", "s", idle_s)
+        add_peak(bench, f"{MANY_TOPICS * partitions:,} partitions", cluster.brokers)
+
+
 PARTS = {
     "latency": run_latency,
     "throughput": run_throughput,
     "failover": run_failover,
     "move": run_move,
     "cloud-latency": run_cloud_latency,
+    "cloud-requests": run_cloud_requests,
+    "many-partitions": run_many_partitions,
 }
 """In the order in which they run: the failover ends Kafka."""
 
@@ -785,7 +927,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--gib", type=float, default=5, help="size of the moved partition")
     parser.add_argument("--fill-seconds", type=float, default=110, help="time after which it is moved even if smaller")
     parser.add_argument("--rates", type=float, nargs="+", default=[12, 20, 30], help="MB/s offered by cloud-latency")
-    parser.add_argument("--part-seconds", type=float, default=300, help="time after which a part is abandoned")
+    parser.add_argument("--part-seconds", type=float, default=600, help="time after which a part is abandoned")
     parser.add_argument("--no-kafka", action="store_true", help="measure only Odradek and the bare references")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="properties of Odradek's brokers")
 
