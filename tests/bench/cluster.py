@@ -412,7 +412,8 @@ def start_librdkafka(
         def send() -> float:
             start = time.monotonic()
             for index, (key, value) in zip(range(count), itertools.cycle(records)):
-                time.sleep(max(0.0, start + index / rate - time.monotonic()))
+                if (delay_s := start + index / rate - time.monotonic()) > 0:  # even sleep(0) yields the core
+                    time.sleep(delay_s)
                 producer.produce(topic, value, key, on_delivery=on_delivery)
             return time.monotonic() - start
 
@@ -789,8 +790,10 @@ def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
                     bench.add(f"Produce {key}, {name} : a PUT", "ms", report[key], target, reference=PUT_MS)
                 achieved, offered = (report[key] * CLOUD_RECORD_BYTES / 1e6 for key in ("achieved", "offered"))
                 bench.add(f"Achieved rate, {name} : offered rate", "MB/s", achieved, reference=offered)
-                for user, cpu_s in after.items():
-                    bench.add(f"CPU, {name}: {user}", "cores", (cpu_s - before[user]) / elapsed_s)
+                cores = {user: (cpu_s - before[user]) / elapsed_s for user, cpu_s in after.items()}
+                cores["kernel, hypervisor and other processes"] = os.cpu_count() - sum(cores.values())
+                for user, share in cores.items():
+                    bench.add(f"CPU, {name}: {user}", "cores", share)
                 costs = {
                     "share of the bytes that were inline": (used["inline_bytes"], used["bytes"]),
                     "mean commit ms": (1000 * used["commit_s"], used["commits"]),
