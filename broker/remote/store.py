@@ -197,14 +197,25 @@ class ObjectStore:
             RemoteObjectMissing: The object does not exist.
             CorruptRemoteObject: It ends before the range does.
         """
+        data = await self.get_partial_range(location)
+        if len(data) != location.size:
+            raise CorruptRemoteObject(
+                f"object {location.key} is shorter than {location.position + location.size} bytes"
+            )
+        return data
+
+    async def get_partial_range(self, location: ObjectRange) -> memoryview:
+        """Return the bytes at `location`, or fewer if the object ends before the range does.
+
+        Raises:
+            RemoteObjectMissing: The object does not exist.
+        """
         key, position, size = location
         if size == 0:
             return memoryview(b"")
         async with self._request(f"read {key} from", can_be_missing=True):
             data = await self._backend.get_range(key, position, size)
-        self._count_transfer(size)
-        if len(data) != size:
-            raise CorruptRemoteObject(f"object {key} is shorter than {position + size} bytes")
+        self._count_transfer(len(data))
         return data
 
     async def delete(self, keys: Sequence[str]) -> None:

@@ -11,14 +11,17 @@ coarser.
 Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
 A partition that has reached the `SegmentLimit` is merged regardless of its config and timestamps.
 
-Inputs are downloaded and verified. The outputs of many partitions share a pack and one catalog operation.
+The merges of many partitions form a batch. Inputs that are close together in a pack are downloaded with one request,
+but each is verified separately, so damage prevents only its own merge. The outputs share a pack and one catalog
+operation.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -33,7 +36,7 @@ from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, Rem
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.layout import data_range
-from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
+from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.retention_limits import get_retention_limits
 
@@ -52,6 +55,11 @@ MAX_BATCH_SEGMENTS: Final = 2048
 MAX_OVERDUE_SEGMENTS: Final = 20_000
 MAX_BYTES_PER_SECOND: Final = 16 << 20
 MAX_CONCURRENT_DOWNLOADS: Final = 8
+MAX_DOWNLOAD_BYTES: Final = 2 << 20
+"""Limits a download of several inputs, including the gaps between them."""
+MAX_GAP_BYTES: Final = 64 << 10
+"""The most unneeded bytes that are downloaded to save one request."""
+MAX_INLINE_COPY_BYTES: Final = 256 << 10
 MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
 GUARANTEED_SEGMENTS: Final = 4 * MERGE_FACTOR
 """Merging by size alone can leave about this many segments, so the `SegmentLimit` applies only above it."""
@@ -141,6 +149,20 @@ def _merge_similar(run: Sequence[RemoteSegment]) -> Iterator[Merge]:
         run = run[end:]
 
 
+class _Download(NamedTuple):
+    location: ObjectRange
+    segments: list[RemoteSegment]
+
+
+class _Content(NamedTuple):
+    """A verified input, or the reason why it cannot be read."""
+
+    batches: bytes = b""
+    aborted_txns: bytes = b""
+    """The aborted transactions that end in the segment."""
+    damage: str | None = None
+
+
 class SegmentMerger:
     """Merges the remote segments of the partitions that this broker leads.
 
@@ -156,7 +178,6 @@ class SegmentMerger:
 
     def __init__(self, context: ClusterContext) -> None:
         self._context = context
-        self._downloads = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS)
         self._overdue_ids: set[bytes] = set()
         self._next_age_check_s = 0.0
         self.merged_segment_count = 0
@@ -218,12 +239,7 @@ class SegmentMerger:
         return self._context.is_leading(owned) and all(owned.remote.find(s.base_offset) == s for s in merge.inputs)
 
     async def _execute(self, batch: Sequence[tuple[OwnedPartition, Merge]]) -> None:
-        loaded: list[tuple[OwnedPartition, Merge, PlannedSegment]] = []
-        for result in await asyncio.gather(*[self._load(*entry) for entry in batch], return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-            if result is not None:
-                loaded.append(result)
+        loaded = await self._load(batch)
         if not loaded:
             return
         async with upload_segments(self._context, [source for _, _, source in loaded]) as uploaded:
@@ -248,39 +264,102 @@ class SegmentMerger:
         loaded.clear()
         await asyncio.sleep(sum(pack.size for pack in uploaded.objects) / MAX_BYTES_PER_SECOND)
 
-    async def _load(self, owned: OwnedPartition, merge: Merge) -> tuple[OwnedPartition, Merge, PlannedSegment] | None:
-        """Download a merge's inputs. Return None if it is obsolete, or if one of them is damaged."""
-        data, aborted_txns, inputs = bytearray(), bytearray(), merge.inputs
-        async with self._downloads:
-            for segment in inputs:
-                if not self._context.is_leading(owned):
-                    return None
-                size = segment.read_index_position + segment.read_index_size - segment.data_position
-                try:
-                    content = await self._context.store.get_range(data_range(segment)._replace(size=size))
-                    await self._context.executors.run_io(
-                        packs.EXECUTOR, partial(_append, segment, content, data, aborted_txns)
+    async def _load(
+        self, batch: Sequence[tuple[OwnedPartition, Merge]]
+    ) -> list[tuple[OwnedPartition, Merge, PlannedSegment]]:
+        """Download the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
+        remaining = deque(_plan_downloads([segment for _, merge in batch for segment in merge.inputs]))
+        contents: dict[bytes, _Content] = {}
+        owners = {segment.segment_id: owned for owned, merge in batch for segment in merge.inputs}
+        workers = [
+            self._download(remaining, owners, contents) for _ in range(min(len(remaining), MAX_CONCURRENT_DOWNLOADS))
+        ]
+        for result in await asyncio.gather(*workers, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+        loaded = []
+        async for owned, merge in sliced(batch):
+            # The packs of an obsolete merge may have been deleted, which is not damage.
+            if not self._is_current(owned, merge) or any(s.segment_id not in contents for s in merge.inputs):
+                continue
+            parts = [contents.pop(segment.segment_id) for segment in merge.inputs]
+            for segment, part in zip(merge.inputs, parts, strict=True):
+                if part.damage is not None:
+                    self.damaged_ids.add(segment.segment_id)
+                    logger.error(
+                        "cannot merge a damaged remote segment partition=%s offset=%d key=%s reason=%s",
+                        owned.id,
+                        segment.base_offset,
+                        segment.pack_key,
+                        part.damage,
                     )
-                except (RemoteObjectMissing, CorruptRemoteObject) as error:
-                    if self._is_current(owned, merge):
-                        self.damaged_ids.add(segment.segment_id)
-                        logger.error(
-                            "cannot merge a damaged remote segment partition=%s offset=%d key=%s reason=%s",
-                            owned.id,
-                            segment.base_offset,
-                            segment.pack_key,
-                            error,
-                        )
-                    return None
-        offsets = OffsetRange(inputs[0].base_offset, inputs[-1].end_offset)
-        batches = MemoryUpload(data, offsets, RemoteLog(inputs).leader_epochs(), max(s.max_timestamp for s in inputs))
-        return owned, merge, PlannedSegment(owned.id, batches, bytes(aborted_txns), merge.needs_own_pack)
+            if all(part.damage is None for part in parts):
+                join = partial(b"".join, [part.batches for part in parts])
+                is_small = merge.size <= MAX_INLINE_COPY_BYTES
+                data = join() if is_small else await self._context.executors.run_io(packs.EXECUTOR, join)
+                aborted_txns = b"".join(part.aborted_txns for part in parts)
+                loaded.append((owned, merge, _plan_output(owned.id, merge, data, aborted_txns)))
+        return loaded
+
+    async def _download(
+        self,
+        remaining: deque[_Download],
+        owners: Mapping[bytes, OwnedPartition],
+        contents: dict[bytes, _Content],
+    ) -> None:
+        """Run downloads from a shared queue and add them to `contents`. A failure of the store empties the queue."""
+        while remaining:
+            location, segments = remaining.popleft()
+            if not any(self._context.is_leading(owners[segment.segment_id]) for segment in segments):
+                continue
+            try:
+                data = await self._context.store.get_partial_range(location)
+            except RemoteObjectMissing as error:
+                contents |= {segment.segment_id: _Content(damage=str(error)) for segment in segments}
+            except RemoteStorageError:
+                remaining.clear()
+                raise
+            else:
+                verify = partial(_extract_all, segments, data, location.position)
+                contents |= await self._context.executors.run_io(packs.EXECUTOR, verify)
 
 
-def _append(segment: RemoteSegment, content: memoryview, data: bytearray, aborted_txns: bytearray) -> None:
-    """Verify a segment with its read index, and append its batches and the aborted transactions that end in it."""
-    index = SegmentIndex(segment, content[-segment.read_index_size :])
-    for number in range(index.chunk_count):
-        index.check_chunk(number, content[index.positions[number] : index.positions[number + 1]])
-    data += content[: segment.size]
-    aborted_txns += index.aborted_txns
+def _plan_downloads(segments: Sequence[RemoteSegment]) -> list[_Download]:
+    """Cover the batches and the read index of each segment, with one range for the segments that are close together."""
+    downloads: list[_Download] = []
+    for segment in sorted(segments, key=data_range):
+        key, start, _ = data_range(segment)
+        end, members = segment.read_index_position + segment.read_index_size, []
+        if downloads and (last := downloads[-1].location).key == key:
+            gap_bytes = start - (last.position + last.size)
+            if gap_bytes <= MAX_GAP_BYTES and end - last.position <= MAX_DOWNLOAD_BYTES:
+                start, members = last.position, downloads.pop().segments
+        members.append(segment)
+        downloads.append(_Download(ObjectRange(key, start, end - start), members))
+    return downloads
+
+
+def _extract_all(segments: Sequence[RemoteSegment], data: memoryview, position: int) -> dict[bytes, _Content]:
+    """Verify segments in the part of their pack that begins at `position`, and return their contents by segment id."""
+    return {segment.segment_id: _extract(segment, data[segment.data_position - position :]) for segment in segments}
+
+
+def _extract(segment: RemoteSegment, data: memoryview) -> _Content:
+    """Verify the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
+    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
+    if len(index_data) < segment.read_index_size:
+        return _Content(damage="the pack is truncated")
+    try:
+        index = SegmentIndex(segment, index_data)
+        for number in range(index.chunk_count):
+            index.check_chunk(number, data[index.positions[number] : index.positions[number + 1]])
+    except CorruptRemoteObject as error:
+        return _Content(damage=str(error))
+    return _Content(bytes(data[: segment.size]), index.aborted_txns)
+
+
+def _plan_output(partition: TopicIdPartition, merge: Merge, data: bytes, aborted_txns: bytes) -> PlannedSegment:
+    inputs = merge.inputs
+    offsets = OffsetRange(inputs[0].base_offset, inputs[-1].end_offset)
+    batches = MemoryUpload(data, offsets, RemoteLog(inputs).leader_epochs(), max(s.max_timestamp for s in inputs))
+    return PlannedSegment(partition, batches, aborted_txns, merge.needs_own_pack)

@@ -65,9 +65,9 @@ class Store(ObjectStore):
             await self.before_put()
         await super().put(key, data)
 
-    async def get_range(self, location: ObjectRange) -> memoryview:
+    async def get_partial_range(self, location: ObjectRange) -> memoryview:
         self.get_count += 1
-        return await super().get_range(location)
+        return await super().get_partial_range(location)
 
 
 class Node:

@@ -201,6 +201,60 @@ async def test_a_damaged_segment_is_kept_and_the_others_are_merged(take_over: Ta
     assert [segment.base_offset for segment in owned.remote] == [0, 1, 2] and owned.remote.find(1) == damaged
 
 
+@pytest.mark.parametrize(
+    ("limits", "gets_per_pack"),
+    [({}, 1), ({"MAX_GAP_BYTES": 0}, 2), ({"MAX_DOWNLOAD_BYTES": 1, "MAX_INLINE_COPY_BYTES": 0}, 3)],
+)
+async def test_neighbours_in_a_pack_are_downloaded_together(
+    take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], gets_per_pack: int
+) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(merge, name, value)
+    node, compacted = await take_over(), replace(CONFIG, cleanup_policy=frozenset({"compact"}))
+    partitions = [await node.open(topic, compacted if topic == "gap" else CONFIG) for topic in ("a", "b", "gap", "c")]
+    await add_segments(node, partitions, 16)
+    await SegmentMerger(node.context).run_once()
+    assert node.store.get_count == 16 * gets_per_pack
+    assert [len(owned.remote) for owned in partitions] == [1, 1, 16, 1]
+
+
+@pytest.mark.parametrize(("damage", "affected"), [("corrupt", [1]), ("truncated", [1, 2]), ("missing", [0, 1, 2])])
+async def test_damage_in_a_shared_download_prevents_only_its_own_merges(
+    take_over: TakeOver, tmp_path: Path, damage: str, affected: list[int]
+) -> None:
+    node = await take_over()
+    partitions = [await node.open(topic, CONFIG) for topic in "abcd"]
+    await add_segments(node, partitions[:3], 1)
+    await add_segments(node, partitions[3:], 1)
+    await add_segments(node, partitions, 15)
+    segments, contents = [owned.remote.find(0) for owned in partitions], [read_all(p.partition.log) for p in partitions]
+    path, position = tmp_path / "store" / segments[1].pack_key, segments[1].data_position
+    data = path.read_bytes()
+    path.write_bytes(data[:position] + b"\xff" + (data[position + 1 :] if damage == "corrupt" else b""))
+    if damage == "missing":
+        path.unlink()
+    await (merger := SegmentMerger(node.context)).run_once()
+    assert merger.damaged_ids == {segments[index].segment_id for index in affected}
+    assert [len(owned.remote) for owned in partitions] == [16 if index in affected else 1 for index in range(4)]
+    path.write_bytes(data)
+    node = await take_over()
+    assert [await node.read_all(await node.open(topic, CONFIG)) for topic in "abcd"] == contents
+
+
+async def test_a_store_failure_ends_the_downloads_of_a_batch(take_over: TakeOver) -> None:
+    node, requests = await take_over(), []
+    await add_segments(node, [await node.open(config=CONFIG)], 16)
+
+    async def fail(location: object) -> memoryview:
+        requests.append(location)
+        await asyncio.sleep(0)
+        raise RemoteStorageError("down")
+
+    node.store.get_partial_range = fail
+    await (merger := SegmentMerger(node.context)).run_once()
+    assert (len(requests), merger.failure_count, merger.damaged_ids) == (merge.MAX_CONCURRENT_DOWNLOADS, 1, set())
+
+
 @pytest.mark.parametrize("policy", ["delete", "compact,delete", "compact"])
 async def test_retention_commits_the_log_start_before_exposing_it(take_over: TakeOver, policy: str) -> None:
     node, config = await take_over(), replace(CONFIG, retention_ms=100, cleanup_policy=frozenset(policy.split(",")))

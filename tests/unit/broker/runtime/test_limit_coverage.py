@@ -39,7 +39,6 @@ OUTSIDE_THE_TABLE = {
     "cluster/catalog/hydration.py:_background_slots": BACKGROUND,
     "cluster/catalog/hydration.py:_internal_slots": "only a leadership change loads an internal log",
     "cluster/catalog/hydration.py:_scheduled_slots": "only a leadership change loads a scheduled log",
-    "cluster/catalog/merge.py:_downloads": BACKGROUND,
     "cluster/catalog/release_check.py:_slots": BACKGROUND,
     "api/forwarding.py:lambda": "divided among tenants like forwarded.requests, but per destination",
     "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
