@@ -10,6 +10,9 @@ lease expires. A download starts only once its space is reserved. If the working
 therefore take turns instead of evicting each other's unread chunks. One chunk is always admitted, whatever its size.
 A tenant that finds the cache fully leased revokes leases of the tenant that holds the most.
 
+Memory that no chunk needs can hold *blocks*: aligned, unverified parts of packs, from which the small segments of
+several partitions are copied. A block is never leased, and is evicted before any chunk.
+
 A client that receives damaged data fetches it again, so files that are read repeatedly are verified in the background.
 """
 
@@ -33,6 +36,7 @@ from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
+from odradek.storage.remote.metadata import ObjectRange
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
 
@@ -56,6 +60,10 @@ MAX_LEASE_S: Final = 20.0
 """Limits renewals, with which a few slow consumers could block all downloads."""
 VERIFICATIONS_PER_RUN: Final = 2
 DISK_RETRY_S: Final = 10.0
+
+BLOCK_BYTES: Final = 256 * 1024
+BLOCK_OVERHEAD_BYTES: Final = 512
+BLOCK_TTL_S: Final = 10.0
 
 ChunkKey = tuple[bytes, int]
 """A segment id and a chunk number."""
@@ -122,6 +130,15 @@ class CachedChunk:
         if isinstance(self.content, memoryview):
             return MemoryRegion(self.content[start:end], start)
         return FileRegion(self.content, start, end - start)
+
+
+class _CachedBlock(NamedTuple):
+    data: bytes
+    expiry_s: float
+
+    @property
+    def usage(self) -> Usage:
+        return Usage(memory_bytes=len(self.data) + BLOCK_OVERHEAD_BYTES)
 
 
 class IndexCache:
@@ -279,9 +296,11 @@ class ChunkCache:
         self._tasks = TaskOwner("remote-cache")
         self._leased: dict[ChunkKey, CachedChunk] = {}
         self._evictable: OrderedDict[ChunkKey, CachedChunk] = OrderedDict()
+        self._blocks: OrderedDict[ObjectRange, _CachedBlock] = OrderedDict()  # oldest first
         self._unverified: dict[ChunkKey, None] = {}  # files that were read repeatedly, first in, first out
         self._claimed = Usage()  # by reservations and leased chunks
         self._total = Usage()  # by reservations and all chunks
+        self._block_usage = Usage()  # not part of `_total`
         self._disk_retry_s = 0.0  # until then, new chunks are kept in memory
         self.size_bytes = 0  # of the files
 
@@ -298,6 +317,26 @@ class ChunkCache:
     def get(self, key: ChunkKey) -> CachedChunk | None:
         """Return a chunk, or None if it is not cached."""
         return self._leased.get(key) or self._evictable.get(key)
+
+    def get_block(self, block: ObjectRange) -> bytes | None:
+        """Return a block, which is shorter at the end of its pack, or None if it is not cached."""
+        cached = self._blocks.get(block)
+        return None if cached is None else cached.data
+
+    def has_space_for_block(self) -> bool:
+        """Return whether the chunks leave enough memory for a block."""
+        return self._total.memory_bytes + BLOCK_BYTES + BLOCK_OVERHEAD_BYTES <= MAX_MEMORY_BYTES
+
+    def add_block(self, block: ObjectRange, data: bytes) -> None:
+        """Keep a block that is not cached, for BLOCK_TTL_S or until its memory is needed."""
+        cached = self._blocks[block] = _CachedBlock(data, self._now_s() + BLOCK_TTL_S)
+        self._block_usage = self._block_usage.plus(cached.usage)
+        self._evict()
+
+    def discard_block(self, block: ObjectRange) -> None:
+        """Discard a block if it is cached."""
+        if (cached := self._blocks.pop(block, None)) is not None:
+            self._block_usage = self._block_usage.plus(cached.usage, -1)
 
     def renew_lease(self, chunk: CachedChunk) -> None:
         """Protect a chunk of which a consumer has not read everything yet."""
@@ -473,6 +512,12 @@ class ChunkCache:
             self.end_lease(chunk)
 
     def _evict(self) -> None:
+        while self._blocks:
+            block, cached = next(iter(self._blocks.items()))
+            fits = self._total.memory_bytes + self._block_usage.memory_bytes <= MAX_MEMORY_BYTES
+            if fits and self._now_s() < cached.expiry_s:
+                break
+            self.discard_block(block)
         for resource, limit in enumerate(self._get_limits()):
             if self._total[resource] > limit:
                 for chunk in [chunk for chunk in self._evictable.values() if chunk.usage[resource]]:

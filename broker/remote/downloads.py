@@ -6,6 +6,11 @@ caller until a retry succeeds.
 
 Each tenant has its own queue of remote.log.reader.max.pending.tasks downloads, and the tenants take turns.
 
+In a cluster, the small segments of many partitions are neighbours in a pack. Once a tenant has requested segments of
+two partitions in the same block of a pack, the whole block is downloaded and cached, and further downloads copy from
+it. A tenant that reads one partition therefore downloads only its own segments, and each block download takes at least
+two cache misses. Data from a block is verified like any other, and a failed download is retried without its block.
+
 See Kafka's RemoteLogManager.asyncRead and RLMQuotaManager.
 """
 
@@ -13,14 +18,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.rates import QuotaWindows, SampledRate
-from odradek.broker.remote.cache import CachedChunk, ChunkCache, ChunkKey, IndexCache, Usage
+from odradek.broker.remote.cache import BLOCK_BYTES, BLOCK_TTL_S, CachedChunk, ChunkCache, ChunkKey, IndexCache, Usage
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
@@ -32,7 +38,7 @@ from odradek.storage.errors import RemoteStorageError
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.layout import read_index_range
-from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
+from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES
 
 logger: Final = logging.getLogger(__name__)
@@ -45,6 +51,7 @@ MAX_FULL_QUEUES: Final = 2
 MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
+MAX_BLOCK_DEMANDS: Final = 4096
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 BLOCKED_RETRY_S: Final = 0.1
@@ -79,6 +86,7 @@ class _Download:
     """A queued or running download of an index or, if `index` is set, of a chunk."""
 
     __slots__ = (
+        "block",
         "data",
         "fetch_offset",
         "index",
@@ -103,7 +111,17 @@ class _Download:
         self.size = segment.read_index_size if index is None else index.chunk_size(number)
         self.fetch_offset: int | None = None  # the chunk with this offset is downloaded after the index
         self.data: memoryview | None = None  # the chunk, if it was downloaded together with the index
+        self.block: ObjectRange | None = None  # the block from which the data may be copied
         self.waiters: dict[Waiter, None] = {}
+
+
+class _BlockDemand(NamedTuple):
+    """A tenant's latest request for a segment in a block that is not cached."""
+
+    partition: TopicIdPartition
+    expiry_s: float
+    is_shared: bool
+    """Whether the tenant has also requested a segment of another partition."""
 
 
 class _Failure(NamedTuple):
@@ -156,6 +174,8 @@ class Downloader:
         # By tenant, the callbacks that found its queue full: at most one per partition or running lookup.
         self._rejected: dict[str, dict[Waiter, None]] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
+        self._block_demands: OrderedDict[tuple[str, ObjectRange], _BlockDemand] = OrderedDict()  # by tenant and block
+        self._running_blocks: dict[ObjectRange, asyncio.Event] = {}  # each is set when the block's download ends
         self._rate: SampledRate | None = None
         self._throttled_period_s = 0.0, 0.0  # not yet counted in the stats
         self._timer: asyncio.TimerHandle | None = None
@@ -206,10 +226,13 @@ class Downloader:
 
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
+        return await self._count(segment, self._store.get_range(location))
+
+    async def _count(self, segment: RemoteSegment, request: Awaitable[memoryview]) -> memoryview:
         stats = self._stats.topic(segment.partition.topic)
         stats.fetch_requests += 1
         try:
-            data = await self._store.get_range(location)
+            data = await request
         except RemoteStorageError:
             stats.fetch_errors += 1
             raise
@@ -227,6 +250,8 @@ class Downloader:
                 download = self._read_ahead_queue.get(key) or _Download(demand, segment, index, number)
                 download.tenant = demand.tenant
                 self._enqueue(download, demand.priority)
+                if failure is None and demand.priority is not Priority.LOOKUP:
+                    self._record_block_demand(download)
             if download is not None:
                 if demand.priority < download.priority or download.fetch_offset is None:
                     download.fetch_offset = fetch_offset
@@ -237,6 +262,18 @@ class Downloader:
                     self.start_downloads()
         if failure is not None:
             raise failure.error_type(failure.message)
+
+    def _record_block_demand(self, download: _Download) -> None:
+        """Note a download's block on queueing, so that all partitions of a fetch are known before any download runs."""
+        download.block = block = _find_block(download.segment)
+        if block is None or block in self._running_blocks or self._chunks.get_block(block) is not None:
+            return
+        key, partition, now_s = (download.tenant, block), download.segment.partition, self._now_s()
+        last = self._block_demands.pop(key, None)
+        is_shared = last is not None and now_s < last.expiry_s and (last.is_shared or last.partition != partition)
+        self._block_demands[key] = _BlockDemand(partition, now_s + BLOCK_TTL_S, is_shared)
+        if len(self._block_demands) > MAX_BLOCK_DEMANDS:
+            self._block_demands.popitem(last=False)
 
     def _admit(self, demand: Demand) -> bool:
         """Return whether the queue has space. Lookups have extra space, since throttled fetches can fill the rest."""
@@ -368,11 +405,11 @@ class Downloader:
     async def _fill_cache(self, download: _Download, reservation: Usage) -> None:
         segment, index, number = download.segment, download.index, download.key[1]
         if index is not None:
-            data = download.data or await self.download(segment, index.chunk_range(number))
+            data = download.data or await self._read(download, index.chunk_range(number))
             table = await self._executors.run_io("remote reads", partial(BatchTable, index, number, data))
             await self._chunks.add(index, number, table, data, reservation, download.tenant)
             return
-        data, batches = await self._download_index(segment, with_batches=download.fetch_offset is not None)
+        data, batches = await self._download_index(download)
         index = await self._executors.run_io("remote reads", partial(SegmentIndex, segment, data))
         self._indexes.add(index)
         if download.fetch_offset is None or (number := index.find_chunk(download.fetch_offset)) == index.chunk_count:
@@ -385,23 +422,49 @@ class Downloader:
             number,
         )
         chunk.data = batches if index.chunk_count == 1 else None
+        chunk.block = download.block
         if chunk.key not in self._failures and chunk.key not in self._queue:
             self._enqueue(chunk, chunk.priority)
             if chunk.priority is not Priority.READ_AHEAD:
                 self._queue = {chunk.key: chunk} | self._queue
 
-    async def _download_index(self, segment: RemoteSegment, with_batches: bool) -> tuple[memoryview, memoryview | None]:
+    async def _download_index(self, download: _Download) -> tuple[memoryview, memoryview | None]:
         """Return a read index and, if one request can get both for a small segment of a pack, the batches."""
-        location = read_index_range(segment)
-        is_adjacent = segment.pack_key is not None and segment.data_position + segment.size == location.position
-        if not (with_batches and is_adjacent and segment.size <= MAX_SMALL_SEGMENT_BYTES):
-            return await self.download(segment, location), None
-        data = await self.download(
-            segment, ObjectRange(location.key, segment.data_position, segment.size + location.size)
-        )
+        segment, location = download.segment, _find_packed_range(download.segment)
+        if download.fetch_offset is None or location is None or segment.size > MAX_SMALL_SEGMENT_BYTES:
+            return await self._read(download, read_index_range(segment)), None
+        data = await self._read(download, location)
         return data[segment.size :], data[: segment.size]
 
+    async def _read(self, download: _Download, location: ObjectRange) -> memoryview:
+        """Return a range of a download's segment, from its block if possible."""
+        if (block := download.block) is not None and (data := await self._get_block(download, block)) is not None:
+            start = location.position - block.position
+            if start + location.size <= len(data):  # otherwise the pack is truncated, which the store reports below
+                return memoryview(data[start : start + location.size])  # a copy, so that the block can be freed
+        return await self.download(download.segment, location)
+
+    async def _get_block(self, download: _Download, block: ObjectRange) -> bytes | None:
+        """Return a block if it is cached, being downloaded or worth downloading."""
+        if (ended := self._running_blocks.get(block)) is not None:
+            await ended.wait()
+            return self._chunks.get_block(block)
+        data, demand = self._chunks.get_block(block), self._block_demands.get((download.tenant, block))
+        if data is not None or demand is None or not demand.is_shared or not self._chunks.has_space_for_block():
+            return data
+        del self._block_demands[download.tenant, block]
+        self._running_blocks[block] = asyncio.Event()
+        try:
+            data = bytes(await self._count(download.segment, self._store.get_partial_range(block)))
+        finally:
+            self._running_blocks.pop(block).set()
+        self._chunks.add_block(block, data)
+        self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
+        return data
+
     def _record_failure(self, download: _Download, error: RemoteStorageError) -> None:
+        if download.block is not None:
+            self._chunks.discard_block(download.block)  # it may be a damaged copy
         if not is_readable(download.partition, download.segment):
             return  # the objects were deleted during the download, which the waiters detect when they retry
         previous = self._failures.pop(download.key, None)
@@ -421,3 +484,18 @@ class Downloader:
             for key, failure in self._failures.items()
             if failure.retry_s > cutoff_s or key in self._running or key in self._queue
         }
+
+
+def _find_packed_range(segment: RemoteSegment) -> ObjectRange | None:
+    """Return the location of a segment's batches and read index, or None unless they are adjacent in a pack."""
+    if segment.pack_key is None or segment.data_position + segment.size != segment.read_index_position:
+        return None
+    return ObjectRange(segment.pack_key, segment.data_position, segment.size + segment.read_index_size)
+
+
+def _find_block(segment: RemoteSegment) -> ObjectRange | None:
+    """Return the block that contains all of a segment, or None if there is none."""
+    location = _find_packed_range(segment)
+    if location is None or location.position % BLOCK_BYTES + location.size > BLOCK_BYTES:
+        return None
+    return ObjectRange(location.key, location.position - location.position % BLOCK_BYTES, BLOCK_BYTES)

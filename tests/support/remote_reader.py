@@ -54,6 +54,8 @@ class FakeStore:
             raise RemoteObjectMissing(location.key)
         return memoryview(self.objects[location.key])[location.position :][: location.size]
 
+    get_partial_range = get_range
+
     @property
     def data_requests(self) -> list[ObjectRange]:
         """The requests for batches, as opposed to indexes."""

@@ -91,7 +91,7 @@ class Node:
         self.wal = WriteAheadLog(self.context, lambda: self.offloader.request())
         self.offloader: Offloader = Offloader(self.context, self.wal, lambda partition: asyncio.sleep(0))
         tiered = TieredHost(self.host)
-        tiered.store.get_range = self.store.get_range
+        tiered.store.get_range, tiered.store.get_partial_range = self.store.get_range, self.store.get_partial_range
         self.reader = tiered.reader
 
     async def start(self) -> None:
