@@ -93,7 +93,7 @@ class CheckpointScheduler:
         self._has_moved_logs = False
 
     def start(self, scheduler: Scheduler) -> None:
-        """Register the periodic checkpoint, flush, purge and producer expiration tasks.
+        """Register the periodic checkpoint and flush tasks.
 
         Args:
             scheduler: Runs the tasks until shutdown.
@@ -124,8 +124,12 @@ class CheckpointScheduler:
                 self.checkpoint_log_start_offsets,
                 initial_delay_ms=initial_delay_ms,
             )
+
+    def start_cleanup(self, scheduler: Scheduler) -> None:
+        """Register the periodic purge and producer expiration tasks with `scheduler`."""
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
-        scheduler.schedule_periodic("producers", config.producer_id_expiration_check_interval_ms, self.expire_producers)
+        interval_ms = self._config.producer_id_expiration_check_interval_ms
+        scheduler.schedule_periodic("producers", interval_ms, self.expire_producers)
 
     async def flush_and_checkpoint(self, only: LogDir | None = None) -> None:
         """Flush the logs of one or all directories, then checkpoint the recovery points."""

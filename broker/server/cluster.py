@@ -153,7 +153,7 @@ class ClusterMode:
             find_tenant=lambda topic: self.controller.image.log_tenant(topic),
             on_dir_failure=self._on_dir_failure,
             while_disk_blocked=while_disk_blocked,
-            fails_stalled_dirs=True,  # so that other brokers can take over
+            is_cache=True,
         )
         self.compaction_uploader = CompactionUploader(context, storage.logs.cleaner_checkpoint)
         self.release_check: ReleaseCheck = ReleaseCheck(context, self.compaction_uploader)
@@ -379,7 +379,7 @@ class ClusterMode:
             await claim_store(connection, self.context.store, self._cluster, is_dry_run=True)
 
     async def _lock_dirs(self) -> None:
-        await self.storage.lock_dirs(self._cluster.cluster_id, is_cache=True)
+        await self.storage.lock_dirs(self._cluster.cluster_id)
 
     async def _check_identities(self) -> None:
         storage, cluster_id = self.storage, self._cluster.cluster_id

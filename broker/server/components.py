@@ -64,10 +64,12 @@ from odradek.config.builders import (
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import NetworkConfig, build_log_config
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
+from odradek.storage.dirs.cluster_cache import CacheLogManager, skip_partition_syncs
 from odradek.storage.dirs.errors import NoUsableDir
 from odradek.storage.dirs.manager import LogManager, normalize_path
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
+from odradek.storage.env.posix import RunSync
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.segment.open_files import OpenSegmentCache
@@ -122,7 +124,8 @@ class StorageComponents:
         on_dir_failure: Called once per failed directory.
         while_disk_blocked: Called repeatedly while a disk is stalled or completely full.
         on_flushed: Called after each flush of a partition.
-        fails_stalled_dirs: Whether a directory goes offline when it has stalled for log.dir.failure.timeout.ms.
+        is_cache: Whether the logs are discarded at startup, so that they need not be durable. Otherwise a directory
+            that holds a cache is rejected.
     """
 
     def __init__(
@@ -134,9 +137,10 @@ class StorageComponents:
         on_dir_failure: DirFailureCallback,
         while_disk_blocked: Callable[[], None],
         on_flushed: Callable[[Partition], None] = lambda partition: None,
-        fails_stalled_dirs: bool = False,
+        is_cache: bool = False,
     ) -> None:
         self._runtime = runtime
+        self.is_cache = is_cache
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
@@ -146,9 +150,12 @@ class StorageComponents:
         limits.pinned_files.resize(max_files)
         open_files = OpenSegmentCache(max_files, limits.pinned_files)
         self._on_descriptor_shortage = DescriptorShortageHandler(open_files, limits.descriptors)
-        posix = runtime.environment.create_file_system(
-            self.fsync_stats.run, self._on_descriptor_shortage, limits.pinned_files
-        )
+        run_sync: RunSync = self.fsync_stats.run
+        log_manager_type: type[LogManager] = LogManager
+        if is_cache:
+            run_sync = skip_partition_syncs(run_sync, {normalize_path(path) for path in runtime.config.log_dirs})
+            log_manager_type = CacheLogManager
+        posix = runtime.environment.create_file_system(run_sync, self._on_descriptor_shortage, limits.pinned_files)
         self.fs = DiskFileSystem(posix, _create_disks(runtime), limits.pinned_files)
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         budget_bytes = runtime.static_resolver.get("odradek.log.page.cache.budget.bytes")
@@ -156,7 +163,7 @@ class StorageComponents:
         small_segments = SegmentLimit(
             limits.small_segments, find_tenant=find_tenant, count_logs=lambda: len(self.partitions)
         )
-        self.logs = LogManager(
+        self.logs = log_manager_type(
             self.fs,
             runtime.clock,
             runtime.rng,
@@ -183,6 +190,7 @@ class StorageComponents:
             on_flushed,
             limits.tail_caches,
             find_tenant,
+            is_writeback_only=is_cache,
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
@@ -210,7 +218,7 @@ class StorageComponents:
             runtime.executors,
             log_manager_config,
             while_blocked=while_disk_blocked,
-            fails_stalled_dirs=fails_stalled_dirs,
+            fails_stalled_dirs=is_cache,  # so that other brokers can take over
         )
         self.topic_policy = build_topic_policy(
             runtime.static_resolver,
@@ -219,12 +227,11 @@ class StorageComponents:
             partial(accepts_replicas, runtime.dynamic_config, self.logs),
         )
 
-    async def lock_dirs(self, configured_id: str | None, *, is_cache: bool = False) -> None:
+    async def lock_dirs(self, configured_id: str | None) -> None:
         """Lock the log and metadata directories and read the cluster id.
 
         Args:
             configured_id: The cluster id for unformatted directories.
-            is_cache: Whether the directories are used as a cache. Otherwise one that holds a cache is rejected.
         """
         config, stored = self._runtime.config, None
         with suppress(OSError, CorruptCheckpoint):  # reported when the directory is opened
@@ -233,7 +240,7 @@ class StorageComponents:
         def open_dirs() -> str:
             self.stall_monitor.limit_waits()
             new_id = stored.cluster_id if stored else configured_id
-            return self.logs.open_dirs(config.node_id, new_id, is_cache=is_cache)
+            return self.logs.open_dirs(config.node_id, new_id, is_cache=self.is_cache)
 
         self.stall_monitor.watch_startup()
         self.cluster_id = await self.run_metadata_io(open_dirs)  # health probes get a response while a disk hangs
@@ -288,6 +295,7 @@ class MaintenanceComponents:
     def __init__(self, *, runtime: RuntimeComponents, storage: StorageComponents, controller: Controller) -> None:
         logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
         log_manager_config = build_log_manager_config(runtime.static_resolver)
+        self._is_cache = storage.is_cache
         self._is_cleaner_enabled = build_cleaner_config(runtime.static_resolver).enable
         self.checkpoints = CheckpointScheduler(
             logs, partitions, storage.background_io.flusher, executors, clock, log_manager_config
@@ -325,7 +333,9 @@ class MaintenanceComponents:
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start the services and their periodic jobs."""
-        self.checkpoints.start(scheduler)
+        if not self._is_cache:
+            self.checkpoints.start(scheduler)
+        self.checkpoints.start_cleanup(scheduler)
         self.retention.start(scheduler)
         self.scrubber.start(scheduler)
         await self.log_dir_moves.start()

@@ -1,25 +1,35 @@
 """Log directories in cluster mode, whose logs are a cache that is discarded at startup.
 
 A marker file distinguishes a cache from a single node's only copy. It is written only to an empty directory, and
-before any other file. Nothing is ever deleted from a directory without it. All functions block on disk I/O.
+before any other file. Nothing is ever deleted from a directory without it.
+
+Startup trusts only the marker and `meta.properties`, so nothing else has to survive a crash. A `.log` file is synced
+only as writeback, which limits its dirty pages and lets the page cache budget evict them.
 """
 
 from __future__ import annotations
 
 import os.path
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, replace_file
 from odradek.storage.checkpoints.metadata_files import holds_log
 from odradek.storage.dirs.errors import InconsistentDirs
-from odradek.storage.dirs.loader import CHECKPOINT_FILES
+from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirCloser
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.dirs.offset_checkpoint import OffsetCheckpoint
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.posix import RunSync
 from odradek.storage.log.deletion_queue import remove_log_files
+from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
     CLUSTER_CACHE_FILE,
     CLUSTER_METADATA_TOPIC,
     FIRST_FLUSHES_FILE,
     LOCK_FILE,
+    LOG_SUFFIX,
     MIGRATED_FILE,
     WRITE_PROBE,
     parse_partition_dir,
@@ -30,8 +40,52 @@ _IN_EMPTY_DIR: Final = frozenset((LOCK_FILE, WRITE_PROBE, CLUSTER_CACHE_FILE + T
 _MARKER_TEXT: Final = b"This directory is the cache of a broker in cluster mode. Its logs are deleted at startup.\n"
 
 
+class _SkippedCheckpoint(OffsetCheckpoint):
+    def read_offsets(self) -> Iterator[None]:
+        return iter(())
+
+    def write(self) -> bool:
+        return False
+
+
+class CacheLogManager(LogManager):
+    """A LogManager that writes no offset checkpoints, and whose shutdown flushes nothing."""
+
+    __slots__ = ()
+
+    def plan_checkpoint(self, log_dir: LogDir, name: str) -> OffsetCheckpoint:
+        """Return a checkpoint that does nothing."""
+        return _SkippedCheckpoint(self._registry, log_dir, name)
+
+    def _close_log(self, log: PartitionLog) -> None:
+        log.close_without_flush()
+
+    def plan_final_checkpoints(self, closer: LogDirCloser, *, broker_epoch: int = -1) -> Callable[[], None]:
+        """Return a function that only releases the lock. A clean shutdown file would claim that logs are flushed."""
+        return closer.log_dir.release
+
+
+def skip_partition_syncs(run_sync: RunSync, log_dirs: Collection[str]) -> RunSync:
+    """Return a RunSync that skips partition directories and their files, except for `.log` files.
+
+    Args:
+        run_sync: Runs the other syncs.
+        log_dirs: The normalized paths of the log directories.
+    """
+
+    def is_partition_dir(path: str) -> bool:
+        parent, name = os.path.split(path)
+        return parent in log_dirs and path not in log_dirs and parse_partition_dir(name) is not None
+
+    def run(sync: Callable[[int], None], fd: int, path: str) -> None:
+        if path.endswith(LOG_SUFFIX) or not (is_partition_dir(path) or is_partition_dir(os.path.dirname(path))):
+            run_sync(sync, fd, path)
+
+    return run
+
+
 def check_cache_dir(fs: FileSystem, path: str) -> None:
-    """Raise InconsistentDirs unless a log directory is a cache, is empty or does not exist."""
+    """Raise InconsistentDirs unless a log directory is a cache, is empty or does not exist. Blocks on disk I/O."""
     names = {entry.name for entry in fs.list_dir(path)} - _IN_EMPTY_DIR if fs.is_dir(path) else set()
     if MIGRATED_FILE in names:
         raise InconsistentDirs(
@@ -51,6 +105,8 @@ def check_cache_dir(fs: FileSystem, path: str) -> None:
 
 def reset_cache_dir(fs: FileSystem, path: str) -> None:
     """Mark a locked log directory as a cache, and delete its logs and their checkpoints. Other files are kept.
+
+    Blocks on disk I/O.
 
     Raises:
         InconsistentDirs: The directory is neither empty nor a cache.

@@ -76,8 +76,11 @@ class LogDirCloser:
     Closing a log takes several fsyncs, so it benefits from multiple threads.
     """
 
-    def __init__(self, log_dir: LogDir, logs: Iterable[PartitionLog]) -> None:
+    def __init__(
+        self, log_dir: LogDir, logs: Iterable[PartitionLog], close_log: Callable[[PartitionLog], None]
+    ) -> None:
         self.log_dir = log_dir
+        self._close_log = close_log
         self._queue = deque(logs)
         self.log_count = len(self._queue)  # initial count
         self.failure: StorageFailure | None = None  # first error; the remaining logs stay open
@@ -90,7 +93,7 @@ class LogDirCloser:
             except IndexError:
                 return
             try:
-                log.close()
+                self._close_log(log)
             except StorageFailure as failure:
                 self.failure = failure
 

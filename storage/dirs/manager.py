@@ -845,7 +845,13 @@ class LogManager:
         for log_dir in self.dirs:
             if not log_dir.is_online:
                 log_dir.release()
-        return [LogDirCloser(log_dir, self._registry.all_logs_in(log_dir)) for log_dir in self.online_dirs()]
+        return [
+            LogDirCloser(log_dir, self._registry.all_logs_in(log_dir), self._close_log)
+            for log_dir in self.online_dirs()
+        ]
+
+    def _close_log(self, log: PartitionLog) -> None:
+        log.close()
 
     def plan_final_checkpoints(self, closer: LogDirCloser, *, broker_epoch: int = -1) -> Callable[[], None]:
         """Plan the last step of closing a directory: its checkpoints, its clean shutdown file and releasing its lock.

@@ -32,7 +32,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import LogDirectWrites
 from odradek.storage.log.leader_epoch_cache import EpochCheckpointWrite
 from odradek.storage.log.state import LogState
-from odradek.storage.segment.names import PARTITION_METADATA
+from odradek.storage.segment.names import LOG_SUFFIX, PARTITION_METADATA
 from odradek.storage.segment.segment import LogSegment
 
 
@@ -96,6 +96,13 @@ class FlushPlan:
         self.segment_sizes = segment_sizes
         self.epoch_checkpoint = epoch_checkpoint
         self.skips_indexes = skips_indexes
+
+    def reduce_to_writeback(self) -> None:
+        """Omit the work that only recovery depends on. For a log that is never recovered; call it before `run`."""
+        self.paths_to_sync = [path for path in self.paths_to_sync if path.endswith(LOG_SUFFIX)]
+        self.epoch_checkpoint = None
+        self._directories = ()
+        self._records_offset = False
 
     def run(self) -> None:
         """Fsync the files, write the epoch checkpoint and fsync the directories, from any thread.
