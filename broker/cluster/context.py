@@ -48,6 +48,8 @@ class ClusterContext:
         tasks: Owns the background tasks. A task that raises shuts the broker down, and other brokers take over.
         image: Returns the committed metadata.
         owned: The open partitions. Only PartitionHost adds and removes entries.
+        watched: The owned partitions that may need hydration or compaction. Frequent scans visit only these, so that
+            other idle partitions cost nothing.
     """
 
     config: ClusterConfig
@@ -58,6 +60,16 @@ class ClusterContext:
     tasks: TaskOwner
     image: Callable[[], MetadataImage]
     owned: dict[TopicIdPartition, OwnedPartition] = field(default_factory=dict)
+    watched: dict[TopicIdPartition, OwnedPartition] = field(default_factory=dict)
+
+    def watch_if_needed(self, owned: OwnedPartition) -> None:
+        """Add an owned partition to `watched` if its config requires that. Call after each change of the config.
+
+        It stays there until its release, because the upload of compacted segments outlasts a change of cleanup.policy.
+        """
+        state = owned.partition.log.state
+        if self.owned.get(owned.id) is owned and (state.needs_all_records or state.config.is_scheduled):
+            self.watched[owned.id] = owned
 
     def is_leading(self, owned: OwnedPartition) -> bool:
         """Return whether a partition is still open, and neither demoted nor deleted."""

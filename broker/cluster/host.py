@@ -108,7 +108,7 @@ class ClusterHosting:
     """Opens and releases partitions. Implements `PartitionHosting`.
 
     Args:
-        context: The shared state, whose `owned` it maintains.
+        context: The shared state, whose `owned` and `watched` it maintains.
         partitions: The registry of served partitions.
         logs: Holds the local logs.
         wal: Commits the appends.
@@ -224,6 +224,10 @@ class ClusterHosting:
             self._partitions.topic_stats.remove_topic(topic.name)
             self._remote_stats.remove_topic(topic.name)
         list(self._partitions.reconfigure_in_steps(delta, image))
+        for topic in self._partitions.topics_to_reconfigure(delta, image):
+            for index in range(len(topic.partitions)):
+                if owned := self._context.owned.get(TopicIdPartition(topic.topic_id, topic.name, index)):
+                    self._context.watch_if_needed(owned)
         self._should_acquire.set()  # the last attempt may have failed because its image was outdated
 
     # --- requests ---
@@ -375,6 +379,7 @@ class ClusterHosting:
             self._demoted_s.pop(slot, None)
             self._forget_failures(slot.tp)
             partition.reconfigure(self._partitions.get_log_config(slot.tp.topic, image))
+            self._context.watch_if_needed(slot.owned)
             self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
                 for rejection in self._rejections.take_first(ref, self._loop.time()):
@@ -404,6 +409,7 @@ class ClusterHosting:
         self._demoted_s.pop(slot, None)
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
+        self._context.watched.pop(slot.id, None)
         if slot.task is not None and slot.task not in self._creations:
             slot.task.cancel()
         if slot.owned is not None:

@@ -217,7 +217,7 @@ class PartitionManager:
         Yields:
             After each partition, when the caller may yield to the event loop.
         """
-        for topic in self._topics_to_reconfigure(delta, image):
+        for topic in self.topics_to_reconfigure(delta, image):
             config = self.get_log_config(topic.name, image)
             for index in range(len(topic.partitions)):
                 partition = self._hosted.get((topic.name, index))
@@ -226,7 +226,7 @@ class PartitionManager:
                 yield
         self._process_failed_dirs()
 
-    def _topics_to_reconfigure(self, delta: MetadataDelta, image: MetadataImage) -> Iterable[TopicImage]:
+    def topics_to_reconfigure(self, delta: MetadataDelta, image: MetadataImage) -> Iterable[TopicImage]:
         """Return the topics whose config may have changed, which is all of them after a broker config change."""
         if not {(BROKER_RESOURCE, ""), (BROKER_RESOURCE, str(self._node_id))}.isdisjoint(delta.changed_configs):
             return image.topics_by_name.values()

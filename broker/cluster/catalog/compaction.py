@@ -85,7 +85,7 @@ class CompactionUploader:
 
     async def run_once(self) -> bool:
         """Make at most one replacement per partition, and return whether there was any. Do not call concurrently."""
-        partitions = self._context.owned
+        partitions = self._context.watched
         self._merged_shapes = {key: shape for key, shape in self._merged_shapes.items() if key in partitions}
         replacements: list[_Replacement] = []
         has_progressed, size, row_count, time_slice = False, 0, 0, TimeSlice()

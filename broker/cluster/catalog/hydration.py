@@ -133,7 +133,7 @@ class LogHydrator:
     async def _scan_periodically(self) -> None:
         while True:
             await asyncio.sleep(SCAN_INTERVAL_S)
-            async for owned in sliced(list(self._context.owned.values())):
+            async for owned in sliced(list(self._context.watched.values())):
                 log = owned.partition.log
                 if owned not in self._in_progress and needs_hydration(log):
                     slots = self._scheduled_slots if log.config.is_scheduled else self._background_slots

@@ -188,7 +188,7 @@ class Offloader:
                     await self._is_due.wait()
             if self._is_due.is_set() or due_s <= check_s:
                 return
-            if subset := [each async for each in sliced(list(self._context.owned.values())) if _delays_cleaner(each)]:
+            if subset := [each async for each in sliced(list(self._context.watched.values())) if _delays_cleaner(each)]:
                 await self._run_until_complete(subset)
 
     async def _evict(self) -> None:

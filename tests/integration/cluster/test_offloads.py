@@ -124,6 +124,7 @@ class Node:
         self.wal.attach(partition_id, partition)
         owned = OwnedPartition(partition_id, partition, remote, stored.offloaded_offset, len(stored.source_writers) > 1)
         self.context.owned[partition_id] = owned
+        self.context.watch_if_needed(owned)
         return owned
 
     async def append(self, owned: OwnedPartition, data: bytes, origin: AppendOrigin = AppendOrigin.CLIENT) -> Any:
