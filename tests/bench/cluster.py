@@ -33,7 +33,7 @@ from obstore.store import S3Store
 
 from odradek.broker.cluster.wal.log import MAX_INLINE_BYTES, MAX_OBJECT_BYTES
 from odradek.broker.remote.cloud_backend import PART_BYTES
-from tests.bench.harness import generators, process
+from tests.bench.harness import generators, machine, process
 from tests.bench.harness.bench import Bench, alternate
 from tests.bench.harness.brokers import SINGLE_NODE, KafkaBroker, connect
 from tests.bench.harness.cloud import PUT_MS, Cloud, run_cloud
@@ -952,6 +952,6 @@ def run(bench: Bench) -> None:
     for option in ("seconds", "warm_up_seconds", "gib", "fill_seconds"):
         vars(bench.options)[option] *= bench.scale
     signal.signal(signal.SIGALRM, on_alarm)
-    with contextlib.ExitStack() as stack:
+    with machine.keep_free_memory_backed(bench.scale), contextlib.ExitStack() as stack:
         testbed = Testbed(stack, bench)
         bench.run_parts({name: functools.partial(run_part, name) for name in PARTS})

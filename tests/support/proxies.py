@@ -6,7 +6,7 @@ import asyncio
 import enum
 import random
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -47,17 +47,17 @@ class HttpProxy:
 
     Attributes:
         endpoint: The URL that clients connect to.
-        latencies_s: The delay added to each request, by method.
+        latency_s: The delay added to every request.
         choose_fault: Returns the fault for a request, if any. The `fail_` methods and `heal` replace it.
         requests: Every request received, in order.
         injected: The number of requests that each fault has affected.
     """
 
-    def __init__(self, upstream: str, *, latencies_s: Mapping[str, float] = {}) -> None:
+    def __init__(self, upstream: str, *, latency_s: float = 0.0) -> None:
         self._upstream = upstream
         self._port = free_port()
         self.endpoint = f"http://127.0.0.1:{self._port}"
-        self.latencies_s = latencies_s
+        self.latency_s = latency_s
         self.choose_fault: Callable[[Request], Fault | None] = lambda request: None
         self.requests: list[Request] = []
         self.injected: Counter[Fault] = Counter()
@@ -126,7 +126,7 @@ class HttpProxy:
 
     async def _handle(self, request: HTTPServerRequest, fault: Fault | None, healed: asyncio.Event) -> None:
         connection = request.connection
-        await asyncio.sleep(self.latencies_s.get(request.method, 0))
+        await asyncio.sleep(self.latency_s)
         if fault in (Fault.TIMEOUT, Fault.DELAY_REQUEST):
             await healed.wait()
         try:
@@ -195,14 +195,12 @@ class TcpProxy:
     Attributes:
         port: The port that clients connect to.
         upstream_port: The port of the server. A change applies to new connections.
-        reply_latency_s: The delay added to each read from the server.
         lost_reply_count: The number of replies that `lose_replies` has dropped.
     """
 
-    def __init__(self, upstream_port: int, *, reply_latency_s: float = 0.0) -> None:
+    def __init__(self, upstream_port: int) -> None:
         self.port = free_port()
         self.upstream_port = upstream_port
-        self.reply_latency_s = reply_latency_s
         self.lost_reply_count = 0
         self._connections: set[_Connection] = set()
         self._is_refusing = False
@@ -274,8 +272,6 @@ class TcpProxy:
     ) -> None:
         with suppress(OSError):
             while data := await reader.read(1 << 18):
-                if self.reply_latency_s and not is_request:
-                    await asyncio.sleep(self.reply_latency_s)
                 await self._is_forwarding.wait()
                 if writer.is_closing():
                     break

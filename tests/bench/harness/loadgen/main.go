@@ -12,10 +12,13 @@ import (
 	"encoding/json"
 	"flag"
 	"log"
+	"maps"
 	"net"
 	"os"
 	"runtime/debug"
+	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -54,9 +57,10 @@ func main() {
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
 		"share": share, "share-raw": shareRaw,
+		"tcp-proxy": tcpProxy, "store-proxy": storeProxy,
 	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("usage: loadgen produce|consume|reread|replay|fetch|probe|connect|fill|verify|catch-up|relay|paced|share|share-raw [-help]")
+		log.Fatalf("usage: loadgen %s [-help]", strings.Join(slices.Sorted(maps.Keys(modes)), "|"))
 	}
 	check(flag.CommandLine.Parse(os.Args[2:]))
 	debug.SetGCPercent(300) // leaves more CPU time to the broker
