@@ -778,12 +778,12 @@ def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
             name, rate = f"cloud, {mb_per_s:g} MB/s", mb_per_s * 1e6 / CLOUD_RECORD_BYTES
             with bench.attempt(name), start_librdkafka(cluster[1], "cloud", rate, {"linger.ms": 10}, records) as run:
                 os.sync()
-                metrics = read_metrics(*cluster.brokers.values())
                 run(seconds)  # connects, and lets the brokers find their busiest partitions
+                metrics = read_metrics(*cluster.brokers.values()) + cloud.count_requests()
                 before, start = read_cpu_s(testbed, cluster, cloud), time.monotonic()
                 report = run(CLOUD_TURN * seconds)
                 after, elapsed_s = read_cpu_s(testbed, cluster, cloud), time.monotonic() - start
-                used = read_metrics(*cluster.brokers.values()) - metrics
+                used = read_metrics(*cluster.brokers.values()) + cloud.count_requests() - metrics
                 log(f"{name}: p50 {report['p50']:.0f} ms, p99 {report['p99']:.0f} ms")
                 for key in ("p50", "p99"):
                     target = CLOUD_TARGETS.get((mb_per_s, key), "")
@@ -798,6 +798,10 @@ def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
                     "share of the bytes that were inline": (used["inline_bytes"], used["bytes"]),
                     "mean commit ms": (1000 * used["commit_s"], used["commits"]),
                     "mean WAL upload ms": (1000 * used["upload_s"], used["uploads"]),
+                    "commits/s per broker": (used["commits"], elapsed_s * len(NODE_IDS)),
+                    "WAL PUTs/s per broker": (used["uploads"], elapsed_s * len(NODE_IDS)),
+                    "other writes per GB": (used["PUT"] + used["POST"] - used["uploads"], used["bytes"] / 1e9),
+                    "GETs per GB": (used["GET"], used["bytes"] / 1e9),
                 }
                 add_costs(bench, name, costs)
 

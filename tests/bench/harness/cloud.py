@@ -28,11 +28,9 @@ class Cloud(NamedTuple):
 def run_cloud(postgres_port: int, store_endpoint: str) -> Iterator[Cloud]:
     """Run proxies in front of both servers."""
     with (
-        generators.start(
-            [LOADGEN, "tcp-proxy"], upstream=f"127.0.0.1:{postgres_port}", read_latency=f"{POSTGRES_REPLY_MS}ms"
-        ) as postgres,
+        generators.start([LOADGEN, "relay"], broker=f"127.0.0.1:{postgres_port}") as postgres,
         generators.start(
             [LOADGEN, "store-proxy"], upstream=store_endpoint, read_latency=f"{GET_MS}ms", write_latency=f"{PUT_MS}ms"
         ) as store,
     ):
-        yield Cloud(postgres, store, postgres.call(0)["port"], store.call(0)["endpoint"])
+        yield Cloud(postgres, store, postgres.call(POSTGRES_REPLY_MS)["port"], store.call(0)["endpoint"])

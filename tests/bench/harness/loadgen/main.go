@@ -57,7 +57,7 @@ func main() {
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
 		"share": share, "share-raw": shareRaw,
-		"tcp-proxy": tcpProxy, "store-proxy": storeProxy,
+		"store-proxy": storeProxy,
 	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
 		log.Fatalf("usage: loadgen %s [-help]", strings.Join(slices.Sorted(maps.Keys(modes)), "|"))

@@ -11,42 +11,53 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 var (
-	upstream     = flag.String("upstream", "", "tcp-proxy: host:port; store-proxy: URL")
-	readLatency  = flag.Duration("read-latency", 0, "tcp-proxy: delay of each reply; store-proxy: of each GET or HEAD")
+	upstream     = flag.String("upstream", "", "store-proxy: URL of the object store")
+	readLatency  = flag.Duration("read-latency", 0, "store-proxy: delay of each GET or HEAD")
 	writeLatency = flag.Duration("write-latency", 0, "store-proxy: delay of each other request")
 )
 
 const proxyBufferBytes = 256 << 10
 
-// tcpProxy forwards connections, and delays everything that the server sends. It reports its port.
-func tcpProxy() handler {
+// relay forwards connections to -broker, and delays the start of each response by the given number of milliseconds.
+// It streams, whereas the tests' HTTP proxy would be slower than the server behind it.
+func relay() handler {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	var delay atomic.Int64
+	forward := func(to, from net.Conn, beforeWrite func()) {
+		defer to.Close()
+		io.CopyBuffer(hookedWriter{to, beforeWrite}, struct{ io.Reader }{from}, make([]byte, proxyBufferBytes))
+	}
 	go func() {
 		for {
-			go forward(must(listener.Accept()), must(net.Dial("tcp", *upstream)))
+			client, server := must(listener.Accept()), must(net.Dial("tcp", *broker))
+			var isRequested atomic.Bool
+			go forward(server, client, func() { isRequested.Store(true) })
+			go forward(client, server, func() {
+				if isRequested.Swap(false) {
+					time.Sleep(time.Duration(delay.Load()))
+				}
+			})
 		}
 	}()
-	return func(float64) report { return report{"port": listener.Addr().(*net.TCPAddr).Port} }
+	return func(milliseconds float64) report {
+		delay.Store(int64(milliseconds * float64(time.Millisecond)))
+		return report{"port": listener.Addr().(*net.TCPAddr).Port}
+	}
 }
 
-func forward(client, server net.Conn) {
-	defer client.Close()
-	go func() {
-		defer server.Close()
-		io.Copy(server, client)
-	}()
-	for buffer := make([]byte, proxyBufferBytes); ; {
-		size, err := server.Read(buffer)
-		if err != nil {
-			return
-		}
-		time.Sleep(*readLatency)
-		client.Write(buffer[:size])
-	}
+type hookedWriter struct {
+	target      io.Writer
+	beforeWrite func()
+}
+
+func (w hookedWriter) Write(data []byte) (int, error) {
+	w.beforeWrite()
+	return w.target.Write(data)
 }
 
 type bufferPool struct{ pool sync.Pool }

@@ -5,11 +5,8 @@ package main
 import (
 	"bytes"
 	"cmp"
-	"io"
 	"log"
-	"net"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -119,41 +116,4 @@ func newFetcher() func(*kmsg.FetchRequest) *kmsg.FetchResponse {
 		check(response.ReadFrom(frame[9:]))
 		return response
 	}
-}
-
-// relay forwards connections to -broker, and delays the start of each response by the given number of milliseconds.
-// It streams, whereas the tests' HTTP proxy would be slower than the server behind it.
-func relay() handler {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	var delay atomic.Int64
-	forward := func(to, from net.Conn, beforeWrite func()) {
-		defer to.Close()
-		io.CopyBuffer(hookedWriter{to, beforeWrite}, struct{ io.Reader }{from}, make([]byte, 1<<18))
-	}
-	go func() {
-		for {
-			client, server := must(listener.Accept()), must(net.Dial("tcp", *broker))
-			var isRequested atomic.Bool
-			go forward(server, client, func() { isRequested.Store(true) })
-			go forward(client, server, func() {
-				if isRequested.Swap(false) {
-					time.Sleep(time.Duration(delay.Load()))
-				}
-			})
-		}
-	}()
-	return func(milliseconds float64) report {
-		delay.Store(int64(milliseconds * float64(time.Millisecond)))
-		return report{"port": listener.Addr().(*net.TCPAddr).Port}
-	}
-}
-
-type hookedWriter struct {
-	target      io.Writer
-	beforeWrite func()
-}
-
-func (w hookedWriter) Write(data []byte) (int, error) {
-	w.beforeWrite()
-	return w.target.Write(data)
 }
