@@ -8,6 +8,9 @@ An object is registered by the commit that refers to it, so all its entries beco
 only one object is open at a time, and a partition that has entered it stays in it until it closes. An object therefore
 depends only on older ones.
 
+An object is closed when it is full, or after a short time if the store has kept up with the earlier ones. A busy store
+therefore gets fewer and larger objects.
+
 If an upload fails or is slow, its entries are committed inline, and the object is left to the orphan sweep.
 
 An offload can link to an entry in an object instead of uploading it again, which keeps the whole object. That is
@@ -21,7 +24,6 @@ import logging
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext
@@ -49,6 +51,8 @@ MAX_INLINE_BYTES: Final = 1 << 20
 MAX_OBJECT_BYTES: Final = 8 << 20
 MAX_LINKED_PARTITIONS: Final = 16
 OBJECT_LINGER_S = 0.05
+MAX_PENDING_UPLOADS: Final = 2
+"""While this many uploads are in flight, the open object is closed only when it is full."""
 UPLOAD_TIMEOUT_S = 3.0
 UPLOAD_BACKOFF_S = 10.0
 """After a failed upload, everything is inline for this long. Then one object at a time is tried until one succeeds."""
@@ -112,11 +116,12 @@ class _Entry:
 class _WalObject:
     """An object from its first batch until its commit, or until its entries fall back to inline."""
 
-    __slots__ = ("is_closed", "is_committed", "linkable_key", "size_bytes", "streams", "uploaded")
+    __slots__ = ("has_lingered", "is_closed", "is_committed", "linkable_key", "size_bytes", "streams", "uploaded")
 
     def __init__(self) -> None:
         self.streams: dict[_Stream, list[_Entry]] = {}
         self.size_bytes = 0
+        self.has_lingered = False
         self.is_closed = asyncio.Event()
         self.uploaded: NewObject | None = None
         self.linkable_key: str | None = None
@@ -301,11 +306,24 @@ class WriteAheadLog:
             for stream in wal_object.streams:
                 stream.open_entry = None
 
+    def _close_object_if_due(self) -> None:
+        wal_object = self._open_object
+        upload_count = sum(other is not wal_object and other.uploaded is None for other in self._blocked_objects)
+        if wal_object is not None and wal_object.has_lingered and upload_count < MAX_PENDING_UPLOADS:
+            self._close_object(wal_object)
+
+    def _end_linger(self, wal_object: _WalObject) -> None:
+        wal_object.has_lingered = True
+        self._close_object_if_due()
+
     async def _write_object(self, wal_object: _WalObject) -> None:
-        with suppress(TimeoutError):
-            async with timeout(OBJECT_LINGER_S):
-                await wal_object.is_closed.wait()
-        self._close_object(wal_object)
+        timer = self._loop.call_later(OBJECT_LINGER_S, self._end_linger, wal_object)
+        try:
+            await wal_object.is_closed.wait()
+        finally:
+            timer.cancel()
+        if not wal_object.streams:  # it has fallen back together with an earlier object
+            return
         with self._context.writer.new_object("wal") as new_object:
             if await self._upload(wal_object, new_object.key):
                 wal_object.uploaded = new_object._replace(size=wal_object.size_bytes)
@@ -336,20 +354,26 @@ class WriteAheadLog:
         return True
 
     def _fall_back(self, wal_object: _WalObject, reason: str) -> None:
-        """Make the entries of an object inline. Idempotent."""
-        streams, wal_object.streams = wal_object.streams, {}
-        if not streams:
+        """Make the entries of an object inline, and those of the open one, which may have waited for it. Idempotent."""
+        if not wal_object.streams:
             return
         if self._upload_retry_s is None:
             logger.warning("write-ahead log falls back to inline commits reason=%s", reason)
         self._upload_retry_s = self._loop.time() + UPLOAD_BACKOFF_S
         self.failed_upload_count += 1
+        self._make_inline(wal_object)
+        if self._open_object is not None:
+            self._make_inline(self._open_object)
+        self._unblock_entries()
+
+    def _make_inline(self, wal_object: _WalObject) -> None:
+        self._close_object(wal_object)
         self._blocked_objects.remove(wal_object)
+        streams, wal_object.streams = wal_object.streams, {}
         for stream, entries in streams.items():
             for entry in entries:
                 entry.object = None
             self._unblock_inline_entries(stream)
-        self._unblock_entries()
 
     def _unblock_entries(self) -> None:
         """Make the uploaded objects ready that follow no blocked entry, and then the inline entries after them."""
@@ -366,6 +390,7 @@ class WriteAheadLog:
                 self._unblock_inline_entries(stream)
         if self._ready:
             self._has_ready.set()
+        self._close_object_if_due()
 
     def _unblock_inline_entries(self, stream: _Stream) -> None:
         while stream.blocked and stream.blocked[0].object is None:

@@ -376,17 +376,44 @@ async def test_a_pending_upload_delays_only_its_own_partitions(start: Start) -> 
     for count, partition in enumerate((slow, slow, fast), 1):
         partition.append(batches.from_values("v"))
         await wait_until(lambda count=count: len(leader.store.uploads) == count)
-    internal.append(batches.from_values("v"))
-    await internal.durability.flush()
-    for upload in leader.store.uploads[1:]:
-        upload.set_result(None)
+        internal.append(batches.from_values("v"))
+        await internal.durability.flush()
+        if count > 1:
+            leader.store.uploads[-1].set_result(None)
     await fast.durability.flush()
     await wait_until(lambda: leader.wal.upload_seconds.count == 2)
     assert slow.log.high_watermark == 0 and leader.writer.object_floor == 0
     leader.store.uploads[0].set_result(None)
     await leader.check_replay(slow, fast, internal)
-    assert [len(row.object_keys) for row in await leader.read_rows()] == [0, 1, 2]
+    assert [len(row.object_keys) for row in await leader.read_rows()] == [0, 0, 0, 1, 2]
     assert leader.writer.object_floor == 3
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_an_object_stays_open_while_the_store_is_busy(
+    start: Start, monkeypatch: pytest.MonkeyPatch, has_failed: bool
+) -> None:
+    monkeypatch.setattr(wal_module, "OBJECT_LINGER_S", 0)
+    leader = await start(inline_bytes_per_second=0)
+    partitions = [leader.create(topic) for topic in "abcd"]
+    internal, uploads = leader.create(CONSUMER_OFFSETS), leader.store.uploads
+    leader.store.is_gated = True
+    for partition in partitions:
+        for each in (partition, internal):
+            each.append(batches.from_values("v"))
+        await internal.durability.flush()  # the linger ends meanwhile
+    assert len(uploads) == 2
+    if has_failed:
+        uploads[0].set_exception(RemoteStorageError("injected"))
+    else:
+        uploads[0].set_result(None)
+        await wait_until(lambda: len(uploads) == 3)
+        uploads[2].set_result(None)
+    for partition in (partitions[0], *partitions[2:]):
+        await partition.durability.flush()
+    uploads[1].set_result(None)
+    await leader.check_replay(*partitions)
+    assert len(uploads) == (2 if has_failed else 3)
 
 
 async def test_a_full_object_is_uploaded_at_once(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
