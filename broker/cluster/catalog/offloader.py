@@ -11,6 +11,10 @@ One round has these steps:
 Rounds for a planned move run concurrently with the periodic one, and never trim. If two rounds have captured the same
 partition, the first to commit wins. The other one omits the partition, and is repeated if it had captured more. A
 move therefore waits for a periodic round that consists mostly of its own records, instead of uploading them again.
+
+Producers wait for WAL objects, which share the network and the store with an offload. A periodic round that follows an
+idle period therefore sends one request at a time. If that cannot keep up, the next round is due immediately and uploads
+in parallel, as the rounds for a move and all retries do.
 """
 
 from __future__ import annotations
@@ -52,6 +56,8 @@ MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 COMPACTION_CHECK_INTERVAL_S: Final = 1.0
 MAX_INLINE_PRODUCERS: Final = 1_000
+MIN_IDLE_S: Final = 1.0
+"""A periodic round that begins sooner after the previous one uploads in parallel."""
 
 
 class OffloadableWal(Protocol):
@@ -175,7 +181,7 @@ class Offloader:
     async def _run_periodically(self) -> None:
         while True:
             await self._offload_for_cleaner_until_due()
-            await self._run_until_complete(None)
+            await self._run_until_complete(None, is_parallel=self.age_s < MIN_IDLE_S)
             self._completed_s = loop_time_s()
 
     async def _offload_for_cleaner_until_due(self) -> None:
@@ -203,12 +209,12 @@ class Offloader:
                     await asyncio.sleep(0)
             self._evictable.clear()
 
-    async def _run_until_complete(self, subset: list[OwnedPartition] | None) -> None:
+    async def _run_until_complete(self, subset: list[OwnedPartition] | None, *, is_parallel: bool = True) -> None:
         backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         while True:
             delay_s = backoff.next_delay_s()
             try:
-                if await self._run_round(subset):
+                if await self._run_round(subset, is_parallel=is_parallel):
                     self.last_error = None
                     return
             except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as error:
@@ -221,9 +227,10 @@ class Offloader:
                 if subset is None:
                     self._periodic_captures = []
                     self._periodic_round_ended.set()
+            is_parallel = True
             await asyncio.sleep(delay_s)
 
-    async def _run_round(self, subset: list[OwnedPartition] | None) -> bool:
+    async def _run_round(self, subset: list[OwnedPartition] | None, *, is_parallel: bool) -> bool:
         """Offload some partitions, or all of them and trim the WAL. Return False if the round must be repeated."""
         sequence, started_s = 0, loop_time_s()
         captures: list[_Capture] = []
@@ -251,7 +258,7 @@ class Offloader:
                 planned += (
                     [link_segment(source, chunks, log) for source in capture.planned] if chunks else capture.planned
                 )
-        async with upload_segments(self._context, planned) as packs, self._commit_lock:
+        async with upload_segments(self._context, planned, is_parallel=is_parallel) as packs, self._commit_lock:
             return await self._commit(captures, packs, sequence, started_s)
 
     async def _commit(self, captures: list[_Capture], packs: UploadedPacks, sequence: int, started_s: float) -> bool:

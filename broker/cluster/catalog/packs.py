@@ -111,12 +111,15 @@ def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: Par
 
 
 @asynccontextmanager
-async def upload_segments(context: ClusterContext, planned: Sequence[PlannedSegment]) -> AsyncIterator[UploadedPacks]:
+async def upload_segments(
+    context: ClusterContext, planned: Sequence[PlannedSegment], *, is_parallel: bool = True
+) -> AsyncIterator[UploadedPacks]:
     """Upload segments in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
         context: Provides the writer, the store and the executors.
         planned: Segments of any partitions. Each can be used only once.
+        is_parallel: Whether to send several packs and parts at a time, which is faster but delays other requests.
 
     Raises:
         RemoteStorageError: An upload failed.
@@ -130,7 +133,7 @@ async def upload_segments(context: ClusterContext, planned: Sequence[PlannedSegm
     with ExitStack() as reservations:
         groups = _group([entry for entry in entries if entry.error is None])
         packs = [_Pack(reservations.enter_context(context.writer.new_object("packs")), group) for group in groups]
-        await _upload_concurrently(context, packs)
+        await _upload_packs(context, packs, is_parallel=is_parallel)
         yield UploadedPacks(
             [pack.object._replace(size=pack.size) for pack in packs],
             [entry.segment for entry in entries if entry.segment is not None and entry.source.batches.is_valid()],
@@ -197,14 +200,14 @@ class _Pack:
         self._entries = entries
         self._parts = self._read_segments()
 
-    async def upload(self, context: ClusterContext) -> None:
+    async def upload(self, context: ClusterContext, *, is_parallel: bool) -> None:
         async def stream() -> AsyncIterator[bytes]:
             while data := await context.executors.run_io(EXECUTOR, self._read):
                 yield data
             _raise_errors(self._entries)
 
         with closing(self._parts):
-            await context.store.put(self.object.key, stream())
+            await context.store.put(self.object.key, stream(), is_parallel=is_parallel)
 
     def _read(self) -> bytes:
         parts, limit = [], self.size + READ_BYTES
@@ -239,7 +242,7 @@ class _Pack:
         yield read_index
 
 
-async def _upload_concurrently(context: ClusterContext, packs: Sequence[_Pack]) -> None:
+async def _upload_packs(context: ClusterContext, packs: Sequence[_Pack], *, is_parallel: bool) -> None:
     """Upload packs. After a failure, start no more, and raise it when the running uploads have ended."""
     remaining, tasks = deque(packs), TaskOwner("packs")
     errors: list[StorageError] = []
@@ -247,12 +250,14 @@ async def _upload_concurrently(context: ClusterContext, packs: Sequence[_Pack]) 
     async def work() -> None:
         try:
             while remaining and not errors:
-                await remaining.popleft().upload(context)
+                await remaining.popleft().upload(context, is_parallel=is_parallel)
         except StorageError as error:
             errors.append(error)
 
     try:
-        await asyncio.gather(*[tasks.spawn("upload", work()) for _ in packs[:MAX_CONCURRENT_PACKS]])
+        await asyncio.gather(
+            *[tasks.spawn("upload", work()) for _ in packs[: MAX_CONCURRENT_PACKS if is_parallel else 1]]
+        )
     finally:
         await tasks.close()
     if errors:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.cluster import database
-from odradek.broker.cluster.catalog import packs
+from odradek.broker.cluster.catalog import offloader, packs
 from odradek.broker.cluster.catalog.merge import plan_merges
 from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.catalog.offloader import Offloader
@@ -55,15 +55,16 @@ CACHE = LogConfig(is_cache=True, segment_bytes=1000, index_interval_bytes=100, r
 
 
 class Store(ObjectStore):
-    """Calls `before_put` before each upload, and counts the downloads."""
+    """Calls `before_put` before each upload, and counts the requests."""
 
     before_put: Callable[[], Awaitable[object]] | None = None
-    get_count = 0
+    get_count = put_count = 0
 
-    async def put(self, key: str, data: bytes | AsyncIterable[bytes]) -> None:
+    async def put(self, key: str, data: bytes | AsyncIterable[bytes], **options: bool) -> None:
         if self.before_put is not None:
             await self.before_put()
-        await super().put(key, data)
+        await super().put(key, data, **options)
+        self.put_count += 1
 
     async def get_partial_range(self, location: ObjectRange) -> memoryview:
         self.get_count += 1
@@ -351,6 +352,25 @@ async def test_other_segments_are_uploaded(take_over: TakeOver, monkeypatch: pyt
         await node.append(owned, batch(value=bytes(1000)))
     await node.offloader.offload([owned])
     assert node.offloader.uploaded_bytes > 3000
+
+
+@pytest.mark.parametrize(("min_idle_s", "is_parallel"), [(0, False), (600, True)])
+async def test_only_offloads_that_fall_behind_upload_in_parallel(
+    take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, min_idle_s: float, is_parallel: bool
+) -> None:
+    monkeypatch.setattr(offloader, "MIN_IDLE_S", min_idle_s)
+    monkeypatch.setattr(packs, "LARGE_SEGMENT_BYTES", 1)
+    node = await take_over()
+    stored_counts: list[int] = []
+
+    async def count_stored_packs() -> None:
+        stored_counts.append(node.store.put_count)
+
+    node.store.before_put = count_stored_packs
+    for topic in "abc":
+        await node.append(await node.open(topic), batch())
+    await node.offload_all()
+    assert stored_counts == ([0, 0, 0] if is_parallel else [0, 1, 2])
 
 
 async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
