@@ -20,6 +20,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
@@ -33,6 +34,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.limits import ResourceLimit
@@ -52,6 +54,8 @@ MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
 MAX_BLOCK_DEMANDS: Final = 4096
+MAX_BLOCK_WAIT_S: Final = 1.0
+"""A block download that takes longer is not shared, or one silent connection could occupy every download slot."""
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 BLOCKED_RETRY_S: Final = 0.1
@@ -124,6 +128,11 @@ class _BlockDemand(NamedTuple):
     """Whether the tenant has also requested a segment of another partition."""
 
 
+class _RunningBlock(NamedTuple):
+    ended: asyncio.Event
+    started_s: float
+
+
 class _Failure(NamedTuple):
     error_type: type[RemoteStorageError]  # not the exception, whose traceback would keep the downloaded data alive
     message: str
@@ -175,7 +184,7 @@ class Downloader:
         self._rejected: dict[str, dict[Waiter, None]] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
         self._block_demands: OrderedDict[tuple[str, ObjectRange], _BlockDemand] = OrderedDict()  # by tenant and block
-        self._running_blocks: dict[ObjectRange, asyncio.Event] = {}  # each is set when the block's download ends
+        self._running_blocks: dict[ObjectRange, _RunningBlock] = {}
         self._rate: SampledRate | None = None
         self._throttled_period_s = 0.0, 0.0  # not yet counted in the stats
         self._timer: asyncio.TimerHandle | None = None
@@ -446,18 +455,20 @@ class Downloader:
 
     async def _get_block(self, download: _Download, block: ObjectRange) -> bytes | None:
         """Return a block if it is cached, being downloaded or worth downloading."""
-        if (ended := self._running_blocks.get(block)) is not None:
-            await ended.wait()
+        if (running := self._running_blocks.get(block)) is not None:
+            with suppress(TimeoutError):
+                async with timeout_at(running.started_s + MAX_BLOCK_WAIT_S):
+                    await running.ended.wait()
             return self._chunks.get_block(block)
         data, demand = self._chunks.get_block(block), self._block_demands.get((download.tenant, block))
         if data is not None or demand is None or not demand.is_shared or not self._chunks.has_space_for_block():
             return data
         del self._block_demands[download.tenant, block]
-        self._running_blocks[block] = asyncio.Event()
+        self._running_blocks[block] = _RunningBlock(asyncio.Event(), loop_time_s())
         try:
             data = bytes(await self._count(download.segment, self._store.get_partial_range(block)))
         finally:
-            self._running_blocks.pop(block).set()
+            self._running_blocks.pop(block).ended.set()
         self._chunks.add_block(block, data)
         self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
         return data

@@ -83,6 +83,8 @@ CONSTANTS = {
     "broker.background.moves.swap.CATCH_UP_THRESHOLD_BYTES": (0,),
     "broker.cluster.catalog.compaction.MERGE_COUNT": (3,),
     "broker.cluster.catalog.garbage.COLLECTIONS_PER_SWEEP": (1, 3),
+    "broker.cluster.catalog.merge.MAX_BATCH_SEGMENTS": (20,),
+    "broker.cluster.catalog.merge.MAX_DOWNLOAD_BYTES": (KIB,),
     "broker.cluster.catalog.merge.MAX_SHARED_AGE_MS": (30_000,),
     "broker.cluster.catalog.packs.LARGE_SEGMENT_BYTES": (300, 2 * KIB),
     "broker.cluster.catalog.packs.MAX_SHARED_PACK_BYTES": (2 * KIB,),
@@ -93,6 +95,7 @@ CONSTANTS = {
     "broker.metadata.controller.base.MAX_INLINE_OPERATION_SIZE": (2,),
     "broker.metadata.controller.base.MIN_RECORDS_BETWEEN_SNAPSHOTS": (5,),
     "broker.partition.internal_log.LOAD_BUFFER_BYTES": (300,),
+    "broker.remote.cache.BLOCK_BYTES": (KIB, 4 * KIB),
     "broker.remote.topic_catalog.MIN_OBSOLETE_RECORDS": (4,),
     "broker.runtime.limits.MAX_OPEN_SEGMENT_FILES": (0,),  # selects the minimum
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),

@@ -13,6 +13,7 @@ from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.remote.layout import data_range, read_index_range
 from tests.support.remote_reader import TieredHost
 from tests.support.sim.logs import batch_headers
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import batch
 from tests.unit.broker.api.fetch.test_remote_fetch import tiered
 
@@ -152,3 +153,11 @@ async def test_a_failed_block_download_fails_only_the_read_that_started_it(tiere
         try_read(tiered, partitions[0])  # starts the retry
     await tiered.settle()
     assert try_read(tiered, partitions[0])
+
+
+async def test_a_silent_block_download_delays_only_the_read_that_started_it(tiered: TieredHost, monkeypatch) -> None:
+    monkeypatch.setattr(downloads, "MAX_BLOCK_WAIT_S", 0.01)
+    partitions = create_packs(tiered)
+    tiered.store.get_partial_range = lambda location: asyncio.Event().wait()
+    try_read(tiered, partitions[0])
+    await wait_until(lambda: all([try_read(tiered, partition) for partition in partitions[1:]]))  # noqa: C419
