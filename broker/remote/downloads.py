@@ -36,10 +36,10 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
-from odradek.storage.errors import RemoteStorageError
+from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.limits import ResourceLimit
-from odradek.storage.remote.chunks import BatchTable, SegmentIndex
-from odradek.storage.remote.layout import read_index_range
+from odradek.storage.remote.chunks import BatchTable, SegmentIndex, verify_packed_segment
+from odradek.storage.remote.layout import find_packed_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES
 
@@ -236,6 +236,28 @@ class Downloader:
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
         return await self._count(segment, self._store.get_range(location))
+
+    async def download_packed(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
+        """Return a segment's batches and read index for hydration, to which neither the queue nor the quota applies.
+
+        A new leader hydrates many neighbours in a pack, so this downloads the block without waiting for a second one.
+
+        Args:
+            segment: The segment.
+            location: Its `find_packed_range`.
+
+        Raises:
+            RemoteStorageError: The download failed.
+        """
+        block = _find_block(segment)
+        if block is not None and (data := await self._get_block(block, self._store.get_partial_range)) is not None:
+            start = location.position - block.position
+            part = memoryview(data[start : start + location.size])
+            with suppress(CorruptRemoteObject):
+                await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
+                return part
+            self._chunks.discard_block(block)  # the pack may have been put back since
+        return await self._store.get_range(location)
 
     async def _count(self, segment: RemoteSegment, request: Awaitable[memoryview]) -> memoryview:
         stats = self._stats.topic(segment.partition.topic)
@@ -439,7 +461,7 @@ class Downloader:
 
     async def _download_index(self, download: _Download) -> tuple[memoryview, memoryview | None]:
         """Return a read index and, if one request can get both for a small segment of a pack, the batches."""
-        segment, location = download.segment, _find_packed_range(download.segment)
+        segment, location = download.segment, find_packed_range(download.segment)
         if download.fetch_offset is None or location is None or segment.size > MAX_SMALL_SEGMENT_BYTES:
             return await self._read(download, read_index_range(segment)), None
         data = await self._read(download, location)
@@ -447,30 +469,38 @@ class Downloader:
 
     async def _read(self, download: _Download, location: ObjectRange) -> memoryview:
         """Return a range of a download's segment, from its block if possible."""
-        if (block := download.block) is not None and (data := await self._get_block(download, block)) is not None:
-            start = location.position - block.position
-            if start + location.size <= len(data):  # otherwise the pack is truncated, which the store reports below
+        if (block := download.block) is not None:
+            demand = self._block_demands.get((download.tenant, block))
+            get = partial(self._download_block, download) if demand is not None and demand.is_shared else None
+            data, start = await self._get_block(block, get), location.position - block.position
+            if data is not None and start + location.size <= len(data):  # the store reports a truncated pack below
                 return memoryview(data[start : start + location.size])  # a copy, so that the block can be freed
         return await self.download(download.segment, location)
 
-    async def _get_block(self, download: _Download, block: ObjectRange) -> bytes | None:
-        """Return a block if it is cached, being downloaded or worth downloading."""
+    async def _download_block(self, download: _Download, block: ObjectRange) -> memoryview:
+        del self._block_demands[download.tenant, block]
+        data = await self._count(download.segment, self._store.get_partial_range(block))
+        self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
+        return data
+
+    async def _get_block(
+        self, block: ObjectRange, get: Callable[[ObjectRange], Awaitable[memoryview]] | None
+    ) -> bytes | None:
+        """Return a block that is cached or being downloaded. Otherwise call `get`, if set and if there is space."""
         if (running := self._running_blocks.get(block)) is not None:
             with suppress(TimeoutError):
                 async with timeout_at(running.started_s + MAX_BLOCK_WAIT_S):
                     await running.ended.wait()
             return self._chunks.get_block(block)
-        data, demand = self._chunks.get_block(block), self._block_demands.get((download.tenant, block))
-        if data is not None or demand is None or not demand.is_shared or not self._chunks.has_space_for_block():
+        data = self._chunks.get_block(block)
+        if data is not None or get is None or not self._chunks.has_space_for_block():
             return data
-        del self._block_demands[download.tenant, block]
         self._running_blocks[block] = _RunningBlock(asyncio.Event(), loop_time_s())
         try:
-            data = bytes(await self._count(download.segment, self._store.get_partial_range(block)))
+            data = bytes(await get(block))
         finally:
             self._running_blocks.pop(block).ended.set()
         self._chunks.add_block(block, data)
-        self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
         return data
 
     def _record_failure(self, download: _Download, error: RemoteStorageError) -> None:
@@ -497,16 +527,9 @@ class Downloader:
         }
 
 
-def _find_packed_range(segment: RemoteSegment) -> ObjectRange | None:
-    """Return the location of a segment's batches and read index, or None unless they are adjacent in a pack."""
-    if segment.pack_key is None or segment.data_position + segment.size != segment.read_index_position:
-        return None
-    return ObjectRange(segment.pack_key, segment.data_position, segment.size + segment.read_index_size)
-
-
 def _find_block(segment: RemoteSegment) -> ObjectRange | None:
     """Return the block that contains all of a segment, or None if there is none."""
-    location = _find_packed_range(segment)
+    location = find_packed_range(segment)
     if location is None or location.position % BLOCK_BYTES + location.size > BLOCK_BYTES:
         return None
     return ObjectRange(location.key, location.position - location.position % BLOCK_BYTES, BLOCK_BYTES)

@@ -95,6 +95,7 @@ class RemoteLogReader:
         now_s: Returns monotonic time in seconds.
 
     Attributes:
+        download_packed: See `Downloader.download_packed`.
         timestamps: Serves the lookups by timestamp and of timestamps.
     """
 
@@ -128,6 +129,7 @@ class RemoteLogReader:
             queued=limits.remote_downloads,
             now_s=now_s,
         )
+        self.download_packed = self._downloader.download_packed
         self.timestamps = RemoteTimestampSearch(
             downloader=self._downloader, chunks=chunks, errors=errors, executors=executors, slots=limits.remote_searches
         )

@@ -146,7 +146,9 @@ class ClusterMode:
         self.offloader: Offloader = Offloader(
             context, self.wal, lambda partition: self.maintenance.retention.delete_old_segments(partition)
         )
-        self.hydrator = LogHydrator(context, self._get_spare_bytes)
+        self.hydrator = LogHydrator(
+            context, self._get_spare_bytes, lambda *arguments: self.remote_reader.download_packed(*arguments)
+        )
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,

@@ -105,6 +105,25 @@ class SegmentIndex:
             raise CorruptRemoteObject(f"the chunk at position {self.positions[number]} does not match its checksum")
 
 
+def verify_packed_segment(segment: RemoteSegment, data: memoryview) -> SegmentIndex:
+    """Verify the batches and the read index of a segment, and return the index. Not for the event loop.
+
+    Args:
+        segment: The segment's catalog entry.
+        data: Its pack from the segment's first batch on.
+
+    Raises:
+        CorruptRemoteObject: The data is damaged, incomplete or another segment's.
+    """
+    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
+    if len(index_data) < segment.read_index_size:
+        raise CorruptRemoteObject("the pack is truncated")
+    index = SegmentIndex(segment, index_data)
+    for number in range(index.chunk_count):
+        index.check_chunk(number, data[index.positions[number] : index.positions[number + 1]])
+    return index
+
+
 class BatchTable:
     """The batches and aborted transactions of a verified chunk. Batches are identified by their number in the chunk.
 

@@ -84,6 +84,13 @@ def read_index_range(segment: RemoteSegment) -> ObjectRange:
     return ObjectRange(key, segment.read_index_position, segment.read_index_size)
 
 
+def find_packed_range(segment: RemoteSegment) -> ObjectRange | None:
+    """Return the location of a segment's batches and read index, or None unless they are adjacent in a pack."""
+    if segment.pack_key is None or segment.data_position + segment.size != segment.read_index_position:
+        return None
+    return ObjectRange(segment.pack_key, segment.data_position, segment.size + segment.read_index_size)
+
+
 class SegmentKey(NamedTuple):
     """The parts of a segment object's key."""
 

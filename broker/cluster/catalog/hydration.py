@@ -18,7 +18,7 @@ import asyncio
 import errno
 import logging
 import os.path
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -38,7 +38,7 @@ from odradek.storage.errors import (
 )
 from odradek.storage.log.hydration import SegmentHydration, first_needed_offset, needs_hydration
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.remote.layout import data_range, read_index_range
+from odradek.storage.remote.layout import data_range, find_packed_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
 from odradek.storage.remote.read_index import CHUNK_BYTES
 from odradek.storage.segment.names import COORDINATOR_TOPICS
@@ -92,14 +92,22 @@ class LogHydrator:
     Args:
         context: The shared state.
         get_spare_bytes: Returns the space that a download may use in a log directory. Called in an executor.
+        download_packed: Returns a range of a segment, and shares requests between the segments of a pack. None
+            requests each from the store.
 
     Attributes:
         downloaded_bytes: The size of the remote segments that have been added to local logs.
         failure_count: Attempts that failed and were retried.
     """
 
-    def __init__(self, context: ClusterContext, get_spare_bytes: Callable[[str], float] = lambda _: inf) -> None:
+    def __init__(
+        self,
+        context: ClusterContext,
+        get_spare_bytes: Callable[[str], float] = lambda _: inf,
+        download_packed: Callable[[RemoteSegment, ObjectRange], Awaitable[memoryview]] | None = None,
+    ) -> None:
         self._context = context
+        self._download_packed = download_packed or (lambda _, location: context.store.get_range(location))
         self._get_spare_bytes = get_spare_bytes
         self._internal_slots = asyncio.Semaphore(MAX_INTERNAL_LOGS)
         self._scheduled_slots = asyncio.Semaphore(MAX_SCHEDULED_LOGS)
@@ -222,8 +230,8 @@ class LogHydrator:
             key, position, size = data_range(source)
             try:
                 with _reading(source):
-                    return await self._context.store.get_range(
-                        ObjectRange(key, position, size + source.read_index_size)
+                    return await self._download_packed(
+                        source, ObjectRange(key, position, size + source.read_index_size)
                     )
             except RemoteStorageError as error:
                 return error
@@ -241,8 +249,7 @@ class LogHydrator:
 
 def _is_small(source: RemoteSegment) -> bool:
     """Return whether one request can fetch the batches and the read index."""
-    is_contiguous = source.pack_key is not None and source.read_index_position == source.data_position + source.size
-    return is_contiguous and source.size <= CHUNK_BYTES
+    return find_packed_range(source) is not None and source.size <= CHUNK_BYTES
 
 
 def _group(sources: Sequence[RemoteSegment]) -> Iterator[list[RemoteSegment]]:

@@ -34,7 +34,7 @@ from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
-from odradek.storage.remote.chunks import SegmentIndex
+from odradek.storage.remote.chunks import verify_packed_segment
 from odradek.storage.remote.layout import data_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
@@ -346,13 +346,8 @@ def _extract_all(segments: Sequence[RemoteSegment], data: memoryview, position: 
 
 def _extract(segment: RemoteSegment, data: memoryview) -> _Content:
     """Verify the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
-    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
-    if len(index_data) < segment.read_index_size:
-        return _Content(damage="the pack is truncated")
     try:
-        index = SegmentIndex(segment, index_data)
-        for number in range(index.chunk_count):
-            index.check_chunk(number, data[index.positions[number] : index.positions[number + 1]])
+        index = verify_packed_segment(segment, data)
     except CorruptRemoteObject as error:
         return _Content(damage=str(error))
     return _Content(bytes(data[: segment.size]), index.aborted_txns)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -253,6 +254,30 @@ async def test_hydration_rejects_damaged_downloads_and_builds_valid_indexes(
     caplog.clear()
     SegmentCheck(log.state, log.state.segments.first()).run()
     assert not caplog.records
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_hydration_downloads_a_shared_pack_once(take_over: TakeOver, tmp_path: Path, is_damaged: bool) -> None:
+    node, topics = await take_over(), (INTERNAL, "__transaction_state", "__share_group_state")
+    partitions = [await node.open(topic, COMPACTED) for topic in topics]
+    for number in range(2):
+        for owned in partitions:
+            await node.append(owned, batch(value=f"{owned.id} {number}".encode()))
+        await node.offloader.offload(partitions)
+    contents = [read_all(owned.partition.log) for owned in partitions]
+    node = await take_over()
+    partitions = [await node.open(topic, COMPACTED) for topic in topics]
+    hydrator = LogHydrator(node.context, download_packed=node.reader.download_packed)
+    if is_damaged:
+        pack = (path := tmp_path / "store" / partitions[2].remote.find(0).pack_key).read_bytes()
+        path.write_bytes(pack[:-1])
+        with pytest.raises(hydration.DamagedSegment):
+            await hydrator.prepare_log(partitions[2])
+        await hydrator.prepare_log(partitions[0])  # caches the damaged block
+        path.write_bytes(pack)
+    await asyncio.gather(*map(hydrator.prepare_log, partitions))
+    assert [read_all(owned.partition.log) for owned in partitions] == contents
+    assert is_damaged or node.store.get_count == 2
 
 
 async def test_scheduled_log_is_hydrated_from_its_watermark(take_over: TakeOver) -> None:

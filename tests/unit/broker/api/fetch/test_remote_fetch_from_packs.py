@@ -160,4 +160,4 @@ async def test_a_silent_block_download_delays_only_the_read_that_started_it(tier
     partitions = create_packs(tiered)
     tiered.store.get_partial_range = lambda location: asyncio.Event().wait()
     try_read(tiered, partitions[0])
-    await wait_until(lambda: all([try_read(tiered, partition) for partition in partitions[1:]]))  # noqa: C419
+    await wait_until(lambda: all([try_read(tiered, partition) for partition in partitions[1:]]))
