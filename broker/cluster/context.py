@@ -9,6 +9,7 @@ from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.partition.partition import Partition
+from odradek.broker.remote.cache import PackCache
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
@@ -47,6 +48,7 @@ class ClusterContext:
         executors: Run disk I/O and long computations.
         tasks: Owns the background tasks. A task that raises shuts the broker down, and other brokers take over.
         image: Returns the committed metadata.
+        pack_cache: Local copies of uploaded packs. Checks of the store must not read them.
         owned: The open partitions. Only PartitionHost adds and removes entries.
         watched: The owned partitions that may need hydration or compaction. Frequent scans visit only these, so that
             other idle partitions cost nothing.
@@ -59,6 +61,7 @@ class ClusterContext:
     executors: Executors
     tasks: TaskOwner
     image: Callable[[], MetadataImage]
+    pack_cache: PackCache = field(default_factory=PackCache)
     owned: dict[TopicIdPartition, OwnedPartition] = field(default_factory=dict)
     watched: dict[TopicIdPartition, OwnedPartition] = field(default_factory=dict)
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -36,7 +36,7 @@ from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
-from odradek.storage.remote.metadata import ObjectRange
+from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
 from odradek.storage.segment.region import FileRegion, MemoryRegion, Region
 
@@ -161,6 +161,23 @@ class IndexCache:
         while self._recent and self._memory_bytes > MAX_INDEX_MEMORY_BYTES:
             self._memory_bytes -= self._recent.popitem(last=False)[1].memory_bytes
         self._recent[index.segment.segment_id] = self._alive[index.segment.segment_id] = index
+
+
+class PackCache:
+    """Local copies of the packs that a cluster member has uploaded. This base class keeps none.
+
+    Attributes:
+        size_bytes: The disk space of the copies, which the chunk cache may not use.
+    """
+
+    size_bytes = 0
+
+    def add(self, key: str, parts: Sequence[bytes]) -> None:
+        """Offer the content of a pack that has just been uploaded. Does not wait for a disk."""
+
+    async def read(self, segments: Iterable[RemoteSegment]) -> dict[bytes, memoryview]:
+        """Return the verified batches and read index of each segment that has an intact copy, by segment id."""
+        return {}
 
 
 class CacheDisks:

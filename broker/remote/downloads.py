@@ -27,7 +27,16 @@ from typing import Final, NamedTuple
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.rates import QuotaWindows, SampledRate
-from odradek.broker.remote.cache import BLOCK_BYTES, BLOCK_TTL_S, CachedChunk, ChunkCache, ChunkKey, IndexCache, Usage
+from odradek.broker.remote.cache import (
+    BLOCK_BYTES,
+    BLOCK_TTL_S,
+    CachedChunk,
+    ChunkCache,
+    ChunkKey,
+    IndexCache,
+    PackCache,
+    Usage,
+)
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
@@ -146,6 +155,7 @@ class Downloader:
     Args:
         store: The object store.
         chunks: The chunk cache.
+        packs: Is asked for a segment before the store.
         executors: Verify and index the downloaded data.
         config: Returns the current config.
         stats: Receives the fetch counters.
@@ -159,6 +169,7 @@ class Downloader:
         *,
         store: ObjectStore,
         chunks: ChunkCache,
+        packs: PackCache,
         executors: Executors,
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
@@ -168,6 +179,7 @@ class Downloader:
     ) -> None:
         self._store = store
         self._chunks = chunks
+        self._packs = packs
         self._indexes = IndexCache()
         self._executors = executors
         self._config = config
@@ -428,7 +440,7 @@ class Downloader:
         finally:
             del self._running[download.key]
             self._chunks.release(reservation)
-            self._stats.cache_bytes = self._chunks.size_bytes
+            self._stats.cache_bytes = self._chunks.size_bytes + self._packs.size_bytes
             for waiter in download.waiters:
                 waiter()
             self.start_downloads()
@@ -468,14 +480,17 @@ class Downloader:
         return data[segment.size :], data[: segment.size]
 
     async def _read(self, download: _Download, location: ObjectRange) -> memoryview:
-        """Return a range of a download's segment, from its block if possible."""
+        """Return a range of a download's segment, from a copy of its pack or from its block if possible."""
+        segment = download.segment
+        if (copy := (await self._packs.read([segment])).get(segment.segment_id)) is not None:
+            return copy[location.position - segment.data_position :][: location.size]
         if (block := download.block) is not None:
             demand = self._block_demands.get((download.tenant, block))
             get = partial(self._download_block, download) if demand is not None and demand.is_shared else None
             data, start = await self._get_block(block, get), location.position - block.position
             if data is not None and start + location.size <= len(data):  # the store reports a truncated pack below
                 return memoryview(data[start : start + location.size])  # a copy, so that the block can be freed
-        return await self.download(download.segment, location)
+        return await self.download(segment, location)
 
     async def _download_block(self, download: _Download, block: ObjectRange) -> memoryview:
         del self._block_demands[download.tenant, block]

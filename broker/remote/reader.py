@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from odradek.broker.partition.partition import Partition
-from odradek.broker.remote.cache import MAX_MEMORY_BYTES, CacheDisks, ChunkCache, ChunkKey
+from odradek.broker.remote.cache import MAX_MEMORY_BYTES, CacheDisks, ChunkCache, ChunkKey, PackCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter
 from odradek.broker.remote.stats import RemoteStats
@@ -87,6 +87,7 @@ class RemoteLogReader:
     Args:
         store: The object store.
         disks: Stores the files of the chunk cache.
+        packs: Is asked for a segment before the store.
         executors: Verify and search the downloaded data.
         config: Returns the current config.
         stats: Receives the fetch counters, the cache size and the damaged segments.
@@ -104,6 +105,7 @@ class RemoteLogReader:
         *,
         store: ObjectStore,
         disks: CacheDisks,
+        packs: PackCache,
         executors: Executors,
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
@@ -112,16 +114,21 @@ class RemoteLogReader:
         now_s: Callable[[], float] = loop_time_s,
     ) -> None:
         self.config = config
+        self._packs = packs
         self._stats = stats
         self._now_ms = now_ms
         self._now_s = now_s
         self._errors = errors = ReadErrorReporter(stats, now_s)
         self._chunks = chunks = ChunkCache(
-            disks=disks, max_bytes=lambda: config().cache_bytes, pinned_files=limits.pinned_files, now_s=now_s
+            disks=disks,
+            max_bytes=lambda: max(0, config().cache_bytes - packs.size_bytes),
+            pinned_files=limits.pinned_files,
+            now_s=now_s,
         )
         self._downloader = Downloader(
             store=store,
             chunks=chunks,
+            packs=packs,
             executors=executors,
             config=config,
             stats=stats,
@@ -153,7 +160,7 @@ class RemoteLogReader:
             self._scans.popitem(last=False)
         self._downloader.expire_failures()
         await self._chunks.run_maintenance(self.config().cache_ttl_ms)
-        self._stats.cache_bytes = self._chunks.size_bytes
+        self._stats.cache_bytes = self._chunks.size_bytes + self._packs.size_bytes
 
     def handle_cache_failure(self, failure: StorageFailure) -> bool:
         """Discard a file that could not be read for a response and return True, or False if it is not a cache file."""

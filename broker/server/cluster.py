@@ -21,6 +21,7 @@ from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.maintenance import StoreMaintenance
 from odradek.broker.cluster.catalog.offloader import Offloader
+from odradek.broker.cluster.catalog.pack_cache import DiskPackCache
 from odradek.broker.cluster.catalog.release_check import ReleaseCheck
 from odradek.broker.cluster.clock import ClusterClock
 from odradek.broker.cluster.context import ClusterContext
@@ -120,6 +121,14 @@ class ClusterMode:
         writer_id = int.from_bytes(runtime.rng.random_bytes(8), "big") >> 1
         writer = Writer(writer_id, runtime.config.node_id, self._on_writer_failure, runtime.environment.lease_clock_s)
         self.remote_stats = RemoteStats()
+        self._pack_cache = DiskPackCache(
+            fs=runtime.environment.create_file_system(pinned_files=runtime.limits.pinned_files),
+            log_dirs=lambda: self.storage.logs.dirs,
+            spare_bytes=lambda log_dir: self.storage.log_dir_monitor.spare_bytes(log_dir),
+            cache_bytes=lambda: self.remote_reader.config().cache_bytes,
+            run_io=runtime.executors.run_io,
+            now_ms=lambda: runtime.clock.now_ms(),
+        )
         self.context = context = ClusterContext(
             config=build_cluster_config(runtime.static_resolver),
             writer=writer,
@@ -133,6 +142,7 @@ class ClusterMode:
             executors=runtime.executors,
             tasks=TaskOwner("cluster", self._on_task_failure),
             image=lambda: self.controller.image,
+            pack_cache=self._pack_cache,
         )
         runtime.clock = self.clock = ClusterClock(runtime.clock, context.database, context.config.clock_max_skew_ms)
         self.membership = MembershipManager(
@@ -179,7 +189,9 @@ class ClusterMode:
             health=self.health,
         )
         self.maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=self.controller)
-        self.remote_reader = create_remote_reader(runtime, storage, self.controller, context.store, self.remote_stats)
+        self.remote_reader = create_remote_reader(
+            runtime, storage, self.controller, context.store, self.remote_stats, context.pack_cache
+        )
         self.leadership = LeadershipManager(
             context,
             self.controller,
@@ -414,6 +426,7 @@ class ClusterMode:
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)
         await storage.load_logs(self.controller.image)
         await self.remote_reader.start()
+        await self._pack_cache.start(self.context.tasks)
 
     async def _check_free_space(self) -> None:
         """Fail instead of taking partitions from other brokers and then rejecting their writes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
-from odradek.broker.remote.cache import CacheDisks
+from odradek.broker.remote.cache import CacheDisks, PackCache
 from odradek.broker.remote.reader import RemoteLogReader
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
@@ -18,6 +18,7 @@ def create_remote_reader(
     controller: Controller,
     store: ObjectStore,
     stats: RemoteStats,
+    packs: PackCache | None = None,
 ) -> RemoteLogReader:
     """Return a reader that caches in the log directories."""
     return RemoteLogReader(
@@ -28,6 +29,7 @@ def create_remote_reader(
             spare_bytes=storage.log_dir_monitor.spare_bytes,
             run_io=runtime.executors.run_io,
         ),
+        packs=packs or PackCache(),
         executors=runtime.executors,
         config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_remote_reader_config),
         stats=stats,

@@ -100,7 +100,8 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         LOW,
         "Disk space for records downloaded from the remote tier, in the remote-log-index-cache directory of a log "
-        "directory. The cache shrinks if the disk is nearly full.",
+        "directory. The cache shrinks if the disk is nearly full. In a cluster, up to a quarter of it holds copies of "
+        "the broker's small uploads.",
         CLUSTER_WIDE,
     ),
     broker_key(

@@ -215,12 +215,14 @@ class Client:
             await asyncio.sleep(backoff_s * self.rng.uniform(0.8, 1.2))
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
-    async def create_topic(self, name: str, partition_count: int, configs: dict[str, object] | None = None) -> None:
-        """Create a topic unless it exists. Retries."""
+    async def create_topic(
+        self, name: str, partition_count: int, configs: dict[str, object] | None = None, *, replication_factor: int = 0
+    ) -> None:
+        """Create a topic unless it exists, by default with a random replication factor. Retries."""
         topic = {
             "name": name,
             "num_partitions": partition_count,
-            "replication_factor": self.rng.randint(1, len(self.simulation.nodes)),
+            "replication_factor": replication_factor or self.rng.randint(1, len(self.simulation.nodes)),
             "configs": [{"name": key, "value": str(value)} for key, value in (configs or {}).items()],
         }
 

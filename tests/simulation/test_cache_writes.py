@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from odradek.storage.segment.names import SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX
+from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR, SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX
 from tests.simulation.client import Client
 from tests.simulation.node import Node
 from tests.simulation.runner import Result
@@ -41,7 +41,8 @@ def count_changes(node: Node) -> Counter[tuple[str, str]]:
 
     def on_change(operation: str, path: str) -> None:
         if node.simulation.kernel.current.process is node.process:  # the cleaner process syncs its own output
-            counts[operation, os.path.basename(path).lstrip("0123456789")] += 1
+            name = "pack copy" if REMOTE_INDEX_CACHE_DIR in path else os.path.basename(path).lstrip("0123456789")
+            counts[operation, name] += 1
 
     for disk in node.disks:
         disk.on_change.append(on_change)
@@ -67,7 +68,9 @@ def test_idle_partitions_and_shutdown_write_nothing(simulate: Callable[..., Resu
         await asyncio.sleep(3)
         node.terminate()
         await node.wait_for_exit()
-        assert counts == {("write", ".log"): 4}
+        pack_count = sum(key.startswith("packs/") for key in simulation.store.objects)
+        copies = {("mkdir", "pack copy"): 1, ("create", "pack copy"): pack_count, ("write", "pack copy"): pack_count}
+        assert counts == {("write", ".log"): 4} | copies
 
     simulate(scenario)
 
@@ -88,7 +91,9 @@ def test_maintenance_syncs_only_records(simulate: Callable[..., Result], configs
         await asyncio.sleep(4)
         assert counts["unlink", ".log.deleted"] >= 2
         assert {name for operation, name in counts if operation == "sync"} == {".log"}
-        assert not {name for _, name in counts if not name.startswith((*SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX))}
+        assert not {
+            name for _, name in counts if not name.startswith((*SEGMENT_SUFFIXES, SNAPSHOT_SUFFIX, "pack copy"))
+        }
 
     simulate(scenario)
 

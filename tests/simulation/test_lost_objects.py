@@ -51,6 +51,7 @@ class Operator:
     def __init__(self, simulation: Simulation, *, size: int = 1, snapshot_interval_ms: int = 0) -> None:
         snapshots = {"odradek.cluster.snapshot.interval.ms": str(snapshot_interval_ms)}
         simulation.create_cluster(PROPERTIES | snapshots, size=size)
+        packs.MAX_CACHED_PACK_BYTES = 0  # or the broker's copies would replace lost objects
         self.changes: list[Change] = []
         self.simulation, self.node, self.objects = simulation, simulation.nodes[0], simulation.store.objects
         self.client = Client(simulation, "client")

@@ -12,7 +12,7 @@ from typing import Any
 from crc32c import crc32c
 
 from odradek.broker.partition.partition import Partition
-from odradek.broker.remote.cache import CacheDisks
+from odradek.broker.remote.cache import CacheDisks, PackCache
 from odradek.broker.remote.reader import RemoteLogReader
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.limits import ResourceLimits
@@ -83,6 +83,7 @@ class TieredHost:
                 spare_bytes=lambda log_dir: self.spare_bytes,
                 run_io=host.executors.run_io,
             ),
+            packs=PackCache(),
             executors=host.executors,
             config=lambda: self.config,
             stats=self.stats,

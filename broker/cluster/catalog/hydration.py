@@ -225,12 +225,13 @@ class LogHydrator:
 
     async def _download(self, sources: Sequence[RemoteSegment]) -> list[memoryview]:
         """Download small segments concurrently, each together with its read index."""
+        copies = await self._context.pack_cache.read(sources)
 
         async def get(source: RemoteSegment) -> memoryview | RemoteStorageError:
             key, position, size = data_range(source)
             try:
                 with _reading(source):
-                    return await self._download_packed(
+                    return copies.get(source.segment_id) or await self._download_packed(
                         source, ObjectRange(key, position, size + source.read_index_size)
                     )
             except RemoteStorageError as error:

@@ -11,9 +11,9 @@ coarser.
 Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
 A partition that has reached the `SegmentLimit` is merged regardless of its config and timestamps.
 
-The merges of many partitions form a batch. Inputs that are close together in a pack are downloaded with one request,
-but each is verified separately, so damage prevents only its own merge. The outputs share a pack and one catalog
-operation.
+The merges of many partitions form a batch. Inputs are read from the `PackCache` if possible. Of the others, those that
+are close together in a pack are downloaded with one request, but each is verified separately, so damage prevents only
+its own merge. The outputs share a pack and one catalog operation.
 """
 
 from __future__ import annotations
@@ -267,9 +267,10 @@ class SegmentMerger:
     async def _load(
         self, batch: Sequence[tuple[OwnedPartition, Merge]]
     ) -> list[tuple[OwnedPartition, Merge, PlannedSegment]]:
-        """Download the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
-        remaining = deque(_plan_downloads([segment for _, merge in batch for segment in merge.inputs]))
-        contents: dict[bytes, _Content] = {}
+        """Read the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
+        inputs = [segment for _, merge in batch for segment in merge.inputs]
+        contents = await self._read_copies(inputs)
+        remaining = deque(_plan_downloads([segment for segment in inputs if segment.segment_id not in contents]))
         owners = {segment.segment_id: owned for owned, merge in batch for segment in merge.inputs}
         workers = [
             self._download(remaining, owners, contents) for _ in range(min(len(remaining), MAX_CONCURRENT_DOWNLOADS))
@@ -300,6 +301,14 @@ class SegmentMerger:
                 aborted_txns = b"".join(part.aborted_txns for part in parts)
                 loaded.append((owned, merge, _plan_output(owned.id, merge, data, aborted_txns)))
         return loaded
+
+    async def _read_copies(self, segments: Sequence[RemoteSegment]) -> dict[bytes, _Content]:
+        copies = await self._context.pack_cache.read(segments)
+
+        def extract() -> dict[bytes, _Content]:
+            return {s.segment_id: _extract(s, copies.pop(s.segment_id)) for s in segments if s.segment_id in copies}
+
+        return await self._context.executors.run_io(packs.EXECUTOR, extract) if copies else {}
 
     async def _download(
         self,

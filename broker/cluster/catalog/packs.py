@@ -34,6 +34,8 @@ LARGE_SEGMENT_BYTES: Final = 8 * 1024 * 1024
 MIN_LINKED_CHUNK_BYTES: Final = 512 * 1024
 """The mean chunk size from which a large segment is linked. Reading it takes one request per chunk."""
 MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
+MAX_CACHED_PACK_BYTES: Final = 4 * 1024 * 1024
+"""Limits the batches of a pack that is copied to the `PackCache`, so that bulk traffic is not written twice."""
 MAX_CONCURRENT_PACKS: Final = 4
 EXECUTOR: Final = "packs"
 
@@ -198,13 +200,24 @@ class _Pack:
         self._parts = self._read_segments()
 
     async def upload(self, context: ClusterContext) -> None:
+        is_cached, copy = self._is_worth_caching(), list[bytes]()
+
         async def stream() -> AsyncIterator[bytes]:
             while data := await context.executors.run_io(EXECUTOR, self._read):
+                if is_cached:
+                    copy.append(data)
                 yield data
             _raise_errors(self._entries)
 
         with closing(self._parts):
             await context.store.put(self.object.key, stream())
+        if is_cached:
+            context.pack_cache.add(self.object.key, copy)
+
+    def _is_worth_caching(self) -> bool:
+        """Return False also for the packs of old segments, which are so many that they would evict all others."""
+        is_old = self._entries[0].source.needs_own_pack
+        return not is_old and sum(entry.source.batches.size for entry in self._entries) <= MAX_CACHED_PACK_BYTES
 
     def _read(self) -> bytes:
         parts, limit = [], self.size + READ_BYTES

@@ -260,7 +260,8 @@ def test_partition_that_returns_before_its_release_is_served_again(cluster: Clus
 
 
 def test_partition_that_is_demoted_while_it_is_being_opened_is_released(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
+    no_pack_copies = {"remote.log.index.file.cache.total.size.bytes": "1"}
+    cluster = cluster_factory({**PROPERTIES, **no_pack_copies, "odradek.cluster.session.timeout.ms": "60000"}, size=2)
     with create_on(cluster, "pending", 1, delivery_mode="scheduled") as client:
         client.append("pending", batches.from_values("x", timestamp=int(time.time() * 1000) + 3_600_000))
         topic_id = client.topic("pending").topic_id

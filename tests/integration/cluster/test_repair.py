@@ -48,7 +48,7 @@ def test_damaged_cluster_is_exported_and_repaired(
         client.append("a", batches.from_values("deleted", "deleted"))
     config = broker.properties_path
     assert run("verify", config) == (0, []) and run("verify", config, "--topic=unknown") == (2, [])
-    cluster.kill(1)
+    cluster.kill(1, wipe=True)  # with its copies of the packs
     for path in cluster.store_directory.glob("*/*/*"):
         path.write_bytes(path.read_bytes().replace(b"corrupt", b"CORRUPT"))
         if b"deleted" in path.read_bytes():
@@ -92,7 +92,7 @@ def test_outdated_database_is_restored_and_then_repaired(cluster_factory: Cluste
     [[time]] = cluster.query("SELECT odradek.advance_logical_time()")
     query = f"SELECT key FROM odradek.snapshots WHERE is_complete AND logical_time > {time}"
     eventually(lambda: cluster.query(query), timeout_s=TIMEOUT_S)
-    cluster.kill(1)
+    cluster.kill(1, wipe=True)  # with its copies of the packs
     for path in cluster.store_directory.glob("packs/*/*"):
         if b"deleted" in path.read_bytes():
             path.unlink()
