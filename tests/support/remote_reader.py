@@ -68,6 +68,7 @@ class TieredHost:
     def __init__(self, host: PartitionHost) -> None:
         self.host = host
         self.store = FakeStore()
+        self.packs = PackCache()
         self.stats = RemoteStats()
         self.config = RemoteReaderConfig(fetch_max_wait_ms=600_000)  # so that a missed wakeup fails the test
         self.limits = ResourceLimits()
@@ -83,7 +84,7 @@ class TieredHost:
                 spare_bytes=lambda log_dir: self.spare_bytes,
                 run_io=host.executors.run_io,
             ),
-            packs=PackCache(),
+            packs=self.packs,
             executors=host.executors,
             config=lambda: self.config,
             stats=self.stats,

@@ -138,6 +138,14 @@ async def test_damage_affects_only_its_own_segment_until_the_pack_is_restored(ti
     assert try_read(tiered, damaged) and not tiered.stats.damaged_segments
 
 
+async def test_the_copies_of_packs_count_towards_the_size_of_the_cache(tiered: TieredHost) -> None:
+    await read(tiered, create_packs(tiered))
+    assert tiered.stats.cache_bytes > 0
+    tiered.packs.size_bytes = tiered.config.cache_bytes
+    await tiered.reader.run_maintenance()
+    assert tiered.stats.cache_bytes == tiered.config.cache_bytes
+
+
 async def test_a_failed_block_download_fails_only_the_read_that_started_it(tiered: TieredHost) -> None:
     partitions = create_packs(tiered)
 
