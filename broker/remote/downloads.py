@@ -20,24 +20,35 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.rates import QuotaWindows, SampledRate
-from odradek.broker.remote.cache import BLOCK_BYTES, BLOCK_TTL_S, CachedChunk, ChunkCache, ChunkKey, IndexCache, Usage
+from odradek.broker.remote.cache import (
+    BLOCK_BYTES,
+    BLOCK_TTL_S,
+    CachedChunk,
+    ChunkCache,
+    ChunkKey,
+    IndexCache,
+    PackCache,
+    Usage,
+)
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
-from odradek.storage.errors import RemoteStorageError
+from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.limits import ResourceLimit
-from odradek.storage.remote.chunks import BatchTable, SegmentIndex
-from odradek.storage.remote.layout import read_index_range
+from odradek.storage.remote.chunks import BatchTable, SegmentIndex, verify_packed_segment
+from odradek.storage.remote.layout import find_packed_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES
 
@@ -52,6 +63,8 @@ MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
 MAX_BLOCK_DEMANDS: Final = 4096
+MAX_BLOCK_WAIT_S: Final = 1.0
+"""A block download that takes longer is not shared, or one silent connection could occupy every download slot."""
 MIN_BACKOFF_S: Final = 0.1
 MAX_BACKOFF_S: Final = 5.0
 BLOCKED_RETRY_S: Final = 0.1
@@ -124,6 +137,11 @@ class _BlockDemand(NamedTuple):
     """Whether the tenant has also requested a segment of another partition."""
 
 
+class _RunningBlock(NamedTuple):
+    ended: asyncio.Event
+    started_s: float
+
+
 class _Failure(NamedTuple):
     error_type: type[RemoteStorageError]  # not the exception, whose traceback would keep the downloaded data alive
     message: str
@@ -137,6 +155,7 @@ class Downloader:
     Args:
         store: The object store.
         chunks: The chunk cache.
+        packs: Is asked for a segment before the store.
         executors: Verify and index the downloaded data.
         config: Returns the current config.
         stats: Receives the fetch counters.
@@ -150,6 +169,7 @@ class Downloader:
         *,
         store: ObjectStore,
         chunks: ChunkCache,
+        packs: PackCache,
         executors: Executors,
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
@@ -159,6 +179,7 @@ class Downloader:
     ) -> None:
         self._store = store
         self._chunks = chunks
+        self._packs = packs
         self._indexes = IndexCache()
         self._executors = executors
         self._config = config
@@ -175,7 +196,7 @@ class Downloader:
         self._rejected: dict[str, dict[Waiter, None]] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
         self._block_demands: OrderedDict[tuple[str, ObjectRange], _BlockDemand] = OrderedDict()  # by tenant and block
-        self._running_blocks: dict[ObjectRange, asyncio.Event] = {}  # each is set when the block's download ends
+        self._running_blocks: dict[ObjectRange, _RunningBlock] = {}
         self._rate: SampledRate | None = None
         self._throttled_period_s = 0.0, 0.0  # not yet counted in the stats
         self._timer: asyncio.TimerHandle | None = None
@@ -227,6 +248,28 @@ class Downloader:
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
         return await self._count(segment, self._store.get_range(location))
+
+    async def download_packed(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
+        """Return a segment's batches and read index for hydration, to which neither the queue nor the quota applies.
+
+        A new leader hydrates many neighbours in a pack, so this downloads the block without waiting for a second one.
+
+        Args:
+            segment: The segment.
+            location: Its `find_packed_range`.
+
+        Raises:
+            RemoteStorageError: The download failed.
+        """
+        block = _find_block(segment)
+        if block is not None and (data := await self._get_block(block, self._store.get_partial_range)) is not None:
+            start = location.position - block.position
+            part = memoryview(data[start : start + location.size])
+            with suppress(CorruptRemoteObject):
+                await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
+                return part
+            self._chunks.discard_block(block)  # the pack may have been put back since
+        return await self._store.get_range(location)
 
     async def _count(self, segment: RemoteSegment, request: Awaitable[memoryview]) -> memoryview:
         stats = self._stats.topic(segment.partition.topic)
@@ -397,7 +440,7 @@ class Downloader:
         finally:
             del self._running[download.key]
             self._chunks.release(reservation)
-            self._stats.cache_bytes = self._chunks.size_bytes
+            self._stats.cache_bytes = self._chunks.size_bytes + self._packs.size_bytes
             for waiter in download.waiters:
                 waiter()
             self.start_downloads()
@@ -430,36 +473,49 @@ class Downloader:
 
     async def _download_index(self, download: _Download) -> tuple[memoryview, memoryview | None]:
         """Return a read index and, if one request can get both for a small segment of a pack, the batches."""
-        segment, location = download.segment, _find_packed_range(download.segment)
+        segment, location = download.segment, find_packed_range(download.segment)
         if download.fetch_offset is None or location is None or segment.size > MAX_SMALL_SEGMENT_BYTES:
             return await self._read(download, read_index_range(segment)), None
         data = await self._read(download, location)
         return data[segment.size :], data[: segment.size]
 
     async def _read(self, download: _Download, location: ObjectRange) -> memoryview:
-        """Return a range of a download's segment, from its block if possible."""
-        if (block := download.block) is not None and (data := await self._get_block(download, block)) is not None:
-            start = location.position - block.position
-            if start + location.size <= len(data):  # otherwise the pack is truncated, which the store reports below
+        """Return a range of a download's segment, from a copy of its pack or from its block if possible."""
+        segment = download.segment
+        if (copy := (await self._packs.read([segment])).get(segment.segment_id)) is not None:
+            return copy[location.position - segment.data_position :][: location.size]
+        if (block := download.block) is not None:
+            demand = self._block_demands.get((download.tenant, block))
+            get = partial(self._download_block, download) if demand is not None and demand.is_shared else None
+            data, start = await self._get_block(block, get), location.position - block.position
+            if data is not None and start + location.size <= len(data):  # the store reports a truncated pack below
                 return memoryview(data[start : start + location.size])  # a copy, so that the block can be freed
-        return await self.download(download.segment, location)
+        return await self.download(segment, location)
 
-    async def _get_block(self, download: _Download, block: ObjectRange) -> bytes | None:
-        """Return a block if it is cached, being downloaded or worth downloading."""
-        if (ended := self._running_blocks.get(block)) is not None:
-            await ended.wait()
-            return self._chunks.get_block(block)
-        data, demand = self._chunks.get_block(block), self._block_demands.get((download.tenant, block))
-        if data is not None or demand is None or not demand.is_shared or not self._chunks.has_space_for_block():
-            return data
+    async def _download_block(self, download: _Download, block: ObjectRange) -> memoryview:
         del self._block_demands[download.tenant, block]
-        self._running_blocks[block] = asyncio.Event()
-        try:
-            data = bytes(await self._count(download.segment, self._store.get_partial_range(block)))
-        finally:
-            self._running_blocks.pop(block).set()
-        self._chunks.add_block(block, data)
+        data = await self._count(download.segment, self._store.get_partial_range(block))
         self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
+        return data
+
+    async def _get_block(
+        self, block: ObjectRange, get: Callable[[ObjectRange], Awaitable[memoryview]] | None
+    ) -> bytes | None:
+        """Return a block that is cached or being downloaded. Otherwise call `get`, if set and if there is space."""
+        if (running := self._running_blocks.get(block)) is not None:
+            with suppress(TimeoutError):
+                async with timeout_at(running.started_s + MAX_BLOCK_WAIT_S):
+                    await running.ended.wait()
+            return self._chunks.get_block(block)
+        data = self._chunks.get_block(block)
+        if data is not None or get is None or not self._chunks.has_space_for_block():
+            return data
+        self._running_blocks[block] = _RunningBlock(asyncio.Event(), loop_time_s())
+        try:
+            data = bytes(await get(block))
+        finally:
+            self._running_blocks.pop(block).ended.set()
+        self._chunks.add_block(block, data)
         return data
 
     def _record_failure(self, download: _Download, error: RemoteStorageError) -> None:
@@ -486,16 +542,9 @@ class Downloader:
         }
 
 
-def _find_packed_range(segment: RemoteSegment) -> ObjectRange | None:
-    """Return the location of a segment's batches and read index, or None unless they are adjacent in a pack."""
-    if segment.pack_key is None or segment.data_position + segment.size != segment.read_index_position:
-        return None
-    return ObjectRange(segment.pack_key, segment.data_position, segment.size + segment.read_index_size)
-
-
 def _find_block(segment: RemoteSegment) -> ObjectRange | None:
     """Return the block that contains all of a segment, or None if there is none."""
-    location = _find_packed_range(segment)
+    location = find_packed_range(segment)
     if location is None or location.position % BLOCK_BYTES + location.size > BLOCK_BYTES:
         return None
     return ObjectRange(location.key, location.position - location.position % BLOCK_BYTES, BLOCK_BYTES)

@@ -11,9 +11,9 @@ coarser.
 Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
 A partition that has reached the `SegmentLimit` is merged regardless of its config and timestamps.
 
-The merges of many partitions form a batch. Inputs that are close together in a pack are downloaded with one request,
-but each is verified separately, so damage prevents only its own merge. The outputs share a pack and one catalog
-operation.
+The merges of many partitions form a batch. Inputs are read from the `PackCache` if possible. Of the others, those that
+are close together in a pack are downloaded with one request, but each is verified separately, so damage prevents only
+its own merge. The outputs share a pack and one catalog operation.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
-from odradek.storage.remote.chunks import SegmentIndex
+from odradek.storage.remote.chunks import verify_packed_segment
 from odradek.storage.remote.layout import data_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
@@ -267,9 +267,10 @@ class SegmentMerger:
     async def _load(
         self, batch: Sequence[tuple[OwnedPartition, Merge]]
     ) -> list[tuple[OwnedPartition, Merge, PlannedSegment]]:
-        """Download the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
-        remaining = deque(_plan_downloads([segment for _, merge in batch for segment in merge.inputs]))
-        contents: dict[bytes, _Content] = {}
+        """Read the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
+        inputs = [segment for _, merge in batch for segment in merge.inputs]
+        contents = await self._read_copies(inputs)
+        remaining = deque(_plan_downloads([segment for segment in inputs if segment.segment_id not in contents]))
         owners = {segment.segment_id: owned for owned, merge in batch for segment in merge.inputs}
         workers = [
             self._download(remaining, owners, contents) for _ in range(min(len(remaining), MAX_CONCURRENT_DOWNLOADS))
@@ -300,6 +301,14 @@ class SegmentMerger:
                 aborted_txns = b"".join(part.aborted_txns for part in parts)
                 loaded.append((owned, merge, _plan_output(owned.id, merge, data, aborted_txns)))
         return loaded
+
+    async def _read_copies(self, segments: Sequence[RemoteSegment]) -> dict[bytes, _Content]:
+        copies = await self._context.pack_cache.read(segments)
+
+        def extract() -> dict[bytes, _Content]:
+            return {s.segment_id: _extract(s, copies.pop(s.segment_id)) for s in segments if s.segment_id in copies}
+
+        return await self._context.executors.run_io(packs.EXECUTOR, extract) if copies else {}
 
     async def _download(
         self,
@@ -346,13 +355,8 @@ def _extract_all(segments: Sequence[RemoteSegment], data: memoryview, position: 
 
 def _extract(segment: RemoteSegment, data: memoryview) -> _Content:
     """Verify the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
-    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
-    if len(index_data) < segment.read_index_size:
-        return _Content(damage="the pack is truncated")
     try:
-        index = SegmentIndex(segment, index_data)
-        for number in range(index.chunk_count):
-            index.check_chunk(number, data[index.positions[number] : index.positions[number + 1]])
+        index = verify_packed_segment(segment, data)
     except CorruptRemoteObject as error:
         return _Content(damage=str(error))
     return _Content(bytes(data[: segment.size]), index.aborted_txns)

@@ -13,6 +13,7 @@ from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.remote.layout import data_range, read_index_range
 from tests.support.remote_reader import TieredHost
 from tests.support.sim.logs import batch_headers
+from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import batch
 from tests.unit.broker.api.fetch.test_remote_fetch import tiered
 
@@ -137,6 +138,14 @@ async def test_damage_affects_only_its_own_segment_until_the_pack_is_restored(ti
     assert try_read(tiered, damaged) and not tiered.stats.damaged_segments
 
 
+async def test_the_copies_of_packs_count_towards_the_size_of_the_cache(tiered: TieredHost) -> None:
+    await read(tiered, create_packs(tiered))
+    assert tiered.stats.cache_bytes > 0
+    tiered.packs.size_bytes = tiered.config.cache_bytes
+    await tiered.reader.run_maintenance()
+    assert tiered.stats.cache_bytes == tiered.config.cache_bytes
+
+
 async def test_a_failed_block_download_fails_only_the_read_that_started_it(tiered: TieredHost) -> None:
     partitions = create_packs(tiered)
 
@@ -152,3 +161,11 @@ async def test_a_failed_block_download_fails_only_the_read_that_started_it(tiere
         try_read(tiered, partitions[0])  # starts the retry
     await tiered.settle()
     assert try_read(tiered, partitions[0])
+
+
+async def test_a_silent_block_download_delays_only_the_read_that_started_it(tiered: TieredHost, monkeypatch) -> None:
+    monkeypatch.setattr(downloads, "MAX_BLOCK_WAIT_S", 0.01)
+    partitions = create_packs(tiered)
+    tiered.store.get_partial_range = lambda location: asyncio.Event().wait()
+    try_read(tiered, partitions[0])
+    await wait_until(lambda: all([try_read(tiered, partition) for partition in partitions[1:]]))
