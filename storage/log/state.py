@@ -127,9 +127,7 @@ class LogState(LocalLog):
 
     def largest_remote_timestamp(self) -> int:
         """Return the largest timestamp of the remote segments that are not below the log start offset, or -1."""
-        start_offset = self.offsets.log_start_offset
-        segments = [] if self.remote is None else list(self.remote)
-        return max([segment.max_timestamp for segment in segments if segment.end_offset > start_offset], default=-1)
+        return -1 if self.remote is None else self.remote.largest_timestamp(self.offsets.log_start_offset)
 
     @property
     def needs_all_records(self) -> bool:

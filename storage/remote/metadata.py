@@ -5,14 +5,23 @@ Source: Kafka's RemoteLogSegmentMetadata and RemoteLogMetadataCache. Unlike in K
 
 from __future__ import annotations
 
+import marshal
+import zlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import chain, islice, repeat, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns
 from odradek.storage.types import NO_OFFSET
 
+SEGMENTS_PER_BLOCK = 32
+"""A larger block compresses better, but each partition has up to that many uncompressed segments of 600 bytes."""
+MAX_DECOMPRESSED_BLOCKS = 64
+
+_WINDOW_BITS = -12  # a small window, and no header
 _BASE_OFFSET = attrgetter("base_offset")
 _END_OFFSET = attrgetter("end_offset")
 _MARKER_OFFSET = attrgetter("last_offset")
@@ -62,66 +71,126 @@ class RemoteSegment(NamedTuple):
     mode, where the earlier segments may have been uploaded while these transactions were open."""
 
 
+class _Block(NamedTuple):
+    """Consecutive segments, compressed to about 40 bytes each. The format exists only in memory."""
+
+    partition: TopicIdPartition
+    base_offset: int
+    end_offset: int
+    max_timestamp: int
+    segment_count: int
+    size: int
+    data: bytes
+
+
+def _compress(segments: Sequence[RemoteSegment]) -> Iterator[_Block]:
+    for start in range(0, len(segments), SEGMENTS_PER_BLOCK):
+        part = segments[start : start + SEGMENTS_PER_BLOCK]
+        columns = list(zip(*part, strict=True))[1:]  # all have the same partition
+        yield _Block(
+            partition=part[0].partition,
+            base_offset=part[0].base_offset,
+            end_offset=part[-1].end_offset,
+            max_timestamp=max(segment.max_timestamp for segment in part),
+            segment_count=len(part),
+            size=sum(segment.size for segment in part),
+            data=zlib.compress(marshal.dumps(columns, 2), 1, _WINDOW_BITS),
+        )
+
+
+@lru_cache(maxsize=MAX_DECOMPRESSED_BLOCKS)
+def _decompress(block: _Block) -> Sequence[RemoteSegment]:
+    columns = marshal.loads(zlib.decompress(block.data, _WINDOW_BITS))
+    return tuple(map(RemoteSegment._make, zip(repeat(block.partition), *columns)))
+
+
 class RemoteLog:
     """The readable remote segments of one partition, in offset order. Not thread-safe.
 
     The catalog owns and updates it. A segment is listed only once its objects and its catalog entry are durable, and is
     removed before its objects are deleted. Segments do not overlap.
+
+    After `compress`, the older segments are stored in compressed blocks. Compare results by value, not by identity.
     """
 
-    __slots__ = ("_segments", "_spanning_aborts", "cleaner_offset", "highest_offset", "size_bytes")
+    __slots__ = ("_blocks", "_count", "_recent", "_spanning_aborts", "cleaner_offset", "highest_offset", "size_bytes")
 
     def __init__(self, segments: Iterable[RemoteSegment] = ()) -> None:
-        self._segments = sorted(segments, key=_BASE_OFFSET)
-        self.size_bytes = sum(segment.size for segment in self._segments)
+        self._blocks: list[_Block] = []
+        self._recent = sorted(segments, key=_BASE_OFFSET)  # the segments after the last block
+        self._count = len(self._recent)
+        self.size_bytes = sum(segment.size for segment in self._recent)
         self.highest_offset = max(self.end_offset - 1, NO_OFFSET)
         """The last offset of the newest segment. As in Kafka, it is kept when all segments are removed."""
         self.cleaner_offset = 0
         """The offset below which the segments have been compacted. Used in cluster mode, and stored by offloads."""
         self._spanning_aborts = [
             txn
-            for segment in self._segments
+            for segment in self._recent
             if segment.spanning_aborts
             for txn in decode_aborted_txns(segment.spanning_aborts)
         ]
 
     def __len__(self) -> int:
-        return len(self._segments)
+        return self._count
 
     def __iter__(self) -> Iterator[RemoteSegment]:
-        return iter(self._segments)
+        """Iterate over the segments that are listed now. The iterator may be used in any thread."""
+        return chain(chain.from_iterable(map(_decompress, self._blocks.copy())), self._recent.copy())
 
     @property
     def start_offset(self) -> int:
         """The base offset of the oldest segment, or -1 if there is none."""
-        return self._segments[0].base_offset if self._segments else NO_OFFSET
+        return (self._blocks or self._recent)[0].base_offset if self._count else NO_OFFSET
 
     @property
     def end_offset(self) -> int:
         """The exclusive end offset of the newest segment, or -1 if there is none."""
-        return self._segments[-1].end_offset if self._segments else NO_OFFSET
+        return (self._recent or self._blocks)[-1].end_offset if self._count else NO_OFFSET
 
     def find(self, offset: int) -> RemoteSegment | None:
         """Return the segment whose offset range contains `offset`, or None if there is none."""
-        index = bisect_right(self._segments, offset, key=_END_OFFSET)
-        if index < len(self._segments) and self._segments[index].base_offset <= offset:
-            return self._segments[index]
+        segments = self._get_block(self._find_block(offset))
+        index = bisect_right(segments, offset, key=_END_OFFSET)
+        if index < len(segments) and segments[index].base_offset <= offset:
+            return segments[index]
         return None
 
     def from_offset(self, offset: int, max_count: int) -> list[RemoteSegment]:
         """Return the first `max_count` segments that end above `offset`."""
-        index = bisect_right(self._segments, offset, key=_END_OFFSET)
-        return self._segments[index : index + max_count]
+        return list(islice(self._iter_from(offset), max_count))
 
     def overlapping(self, start_offset: int, end_offset: int) -> list[RemoteSegment]:
         """Return the segments that contain any offset in [start_offset, end_offset)."""
-        first = bisect_right(self._segments, start_offset, key=_END_OFFSET)
-        return self._segments[first : bisect_left(self._segments, end_offset, key=_BASE_OFFSET)]
+        return list(takewhile(lambda segment: segment.base_offset < end_offset, self._iter_from(start_offset)))
 
     def end_offset_before(self, offset: int) -> int:
         """Return the largest end offset of a segment that is at most `offset`, or -1 if there is none."""
-        index = bisect_right(self._segments, offset, key=_END_OFFSET)
-        return self._segments[index - 1].end_offset if index else NO_OFFSET
+        segments = self._get_block(number := self._find_block(offset))
+        if index := bisect_right(segments, offset, key=_END_OFFSET):
+            return segments[index - 1].end_offset
+        return self._blocks[number - 1].end_offset if number else NO_OFFSET
+
+    def largest_timestamp(self, offset: int) -> int:
+        """Return the largest timestamp of the segments that end above `offset`, or -1 if there is none."""
+        number = self._find_block(offset)
+        parts: Iterable[RemoteSegment | _Block] = self._recent
+        if number < len(self._blocks):
+            parts = chain(self._get_block(number), self._blocks[number + 1 :], parts)
+        return max((part.max_timestamp for part in parts if part.end_offset > offset), default=-1)
+
+    def _find_block(self, offset: int) -> int:
+        """Return the number of the first block that ends above `offset`. The recent segments count as the last one."""
+        return bisect_right(self._blocks, offset, key=_END_OFFSET)
+
+    def _get_block(self, number: int) -> Sequence[RemoteSegment]:
+        return _decompress(self._blocks[number]) if number < len(self._blocks) else self._recent
+
+    def _iter_from(self, offset: int) -> Iterator[RemoteSegment]:
+        for number in range(self._find_block(offset), len(self._blocks) + 1):
+            segments = self._get_block(number)
+            for index in range(bisect_right(segments, offset, key=_END_OFFSET), len(segments)):
+                yield segments[index]
 
     def covers(self, start_offset: int, end_offset: int) -> bool:
         """Return whether segments contain every offset in [start_offset, end_offset)."""
@@ -134,7 +203,7 @@ class RemoteLog:
 
     def find_gaps(self, start_offset: int, end_offset: int) -> Iterator[range]:
         """Yield the parts of [start_offset, end_offset) that no segment contains."""
-        for segment in self._segments:
+        for segment in self:
             if gap := range(start_offset, min(segment.base_offset, end_offset)):
                 yield gap
             start_offset = max(start_offset, segment.end_offset)
@@ -144,7 +213,7 @@ class RemoteLog:
     def leader_epochs(self) -> list[tuple[int, int]]:
         """Return (epoch, start offset) of each leader epoch in the segments, ascending."""
         epochs: list[tuple[int, int]] = []
-        for segment in self._segments:
+        for segment in self:
             for entry in segment.leader_epochs:
                 if not epochs or entry[0] > epochs[-1][0]:
                     epochs.append(entry)
@@ -169,7 +238,26 @@ class RemoteLog:
             removed: Listed segments to remove.
             added: Segments that overlap none of the remaining ones.
         """
-        segments = self._segments
+        removed, added = list(removed), list(added)
+        if not (offsets := [segment.base_offset for segment in (*removed, *added)]):
+            return
+        first, stop = self._find_block(min(offsets)), self._find_block(max(offsets)) + 1
+        if first == len(self._blocks):
+            self._replace_in(self._recent, removed, added)
+        else:
+            # The previous block is included, or each merge of segments would leave a partly filled one behind.
+            first, includes_recent = max(first - 1, 0), stop > len(self._blocks)
+            segments = [segment for number in range(first, stop) for segment in self._get_block(number)]
+            self._replace_in(segments, removed, added)
+            self._blocks[first:stop] = () if includes_recent else _compress(segments)
+            if includes_recent:
+                self._recent = segments
+        if self._count:
+            self.highest_offset = self.end_offset - 1
+
+    def _replace_in(
+        self, segments: list[RemoteSegment], removed: Sequence[RemoteSegment], added: Sequence[RemoteSegment]
+    ) -> None:
         for segment in removed:
             index = bisect_right(segments, segment.base_offset, key=_BASE_OFFSET) - 1
             assert index >= 0 and segments[index].segment_id == segment.segment_id, segment
@@ -183,5 +271,21 @@ class RemoteLog:
             index = self._find_abort(segment.base_offset)
             self._spanning_aborts[index:index] = decode_aborted_txns(segment.spanning_aborts)
             self.size_bytes += segment.size
-        if segments:
-            self.highest_offset = self.end_offset - 1
+        self._count += len(added) - len(removed)
+
+    def remove_before(self, offset: int) -> int:
+        """Remove the segments that end at or below `offset`, and return their number. Reads at most one block."""
+        previous_count, number = self._count, self._find_block(offset)
+        self._count -= sum(block.segment_count for block in self._blocks[:number])
+        self.size_bytes -= sum(block.size for block in self._blocks[:number])
+        del self._spanning_aborts[: self._find_abort(self.end_offset_before(offset))]
+        del self._blocks[:number]
+        segments = self._get_block(0)
+        self.replace(reversed(segments[: bisect_right(segments, offset, key=_END_OFFSET)]), ())
+        return previous_count - self._count
+
+    def compress(self) -> None:
+        """Compress the recent segments that fill whole blocks, which takes about 3 µs per segment."""
+        count = len(self._recent) - len(self._recent) % SEGMENTS_PER_BLOCK
+        self._blocks += _compress(self._recent[:count])
+        del self._recent[:count]

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -86,7 +86,7 @@ def max_merge_span_ms(config: LogConfig) -> int:
 
 
 def plan_merges(
-    segments: Sequence[RemoteSegment], config: LogConfig, overdue_ids: Collection[bytes], damaged_ids: Collection[bytes]
+    segments: Iterable[RemoteSegment], config: LogConfig, overdue_ids: Collection[bytes], damaged_ids: Collection[bytes]
 ) -> list[Merge]:
     """Choose the merges of one partition.
 
@@ -113,7 +113,7 @@ def plan_merges(
 
 
 def _find_runs(
-    segments: Sequence[RemoteSegment], target_bytes: int, max_span_ms: int, damaged_ids: Collection[bytes]
+    segments: Iterable[RemoteSegment], target_bytes: int, max_span_ms: int, damaged_ids: Collection[bytes]
 ) -> Iterator[list[RemoteSegment]]:
     run: list[RemoteSegment] = []
     # A segment expires only after all earlier ones, so what counts is the largest timestamp so far.
@@ -228,11 +228,12 @@ class SegmentMerger:
     async def _plan(self, owned: OwnedPartition) -> list[Merge]:
         if not self._context.is_leading(owned):
             return []
-        log, segments = owned.partition.log, list(owned.remote)
+        log, segments = owned.partition.log, owned.remote
+        segments.compress()  # not in offloads, which apply the segments of all partitions without yielding
         limit = log.stats.small_segments
         is_within_limit = len(segments) <= GUARANTEED_SEGMENTS or limit.check(log.tp.topic, log.count_small_segments())
         config = log.config if is_within_limit else UNRESTRICTED_CONFIG
-        plan = partial(plan_merges, segments, config, self._overdue_ids, self.damaged_ids)
+        plan = partial(plan_merges, iter(segments), config, self._overdue_ids, self.damaged_ids)
         return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:

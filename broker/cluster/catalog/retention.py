@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from itertools import takewhile
 from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
@@ -59,9 +58,7 @@ class TotalRetention:
     async def _commit(self, offsets: Mapping[OwnedPartition, int]) -> None:
         await self._context.database.advance_log_starts({owned.id: offset for owned, offset in offsets.items()})
         for owned, offset in offsets.items():  # also if it was demoted meanwhile, since it may be promoted again
-            expired = list(takewhile(lambda segment: segment.end_offset <= offset, owned.remote))  # noqa: B023
-            owned.remote.replace(reversed(expired), ())
-            self.expired_segment_count += len(expired)
+            self.expired_segment_count += owned.remote.remove_before(offset)
             if owned.partition.log.increment_log_start_offset(offset):
                 logger.info("remote segments expired partition=%s log_start_offset=%d", owned.id, offset)
                 owned.partition.wake_waiters()
