@@ -38,6 +38,7 @@ class DynamicBrokerConfig:
         self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
         self._resolver = static
         self._default_log_config = build_log_config(static, {})
+        self._latest_log_config = static, _EMPTY, self._default_log_config  # with its resolver and overrides
 
     def resolver(self, image: MetadataImage) -> ConfigResolver:
         """Layer the dynamic broker configs over the static config.
@@ -71,7 +72,7 @@ class DynamicBrokerConfig:
             image: Source of the dynamic configs and topic overrides.
 
         Returns:
-            The effective config. Topics without overrides share one instance.
+            The effective config. Topics without overrides share one instance, and so do consecutive calls for a topic.
         """
         resolver = self.resolver(image)
         overrides = image.topic_config(topic)
@@ -79,7 +80,11 @@ class DynamicBrokerConfig:
             overrides = {**overrides, **REMOTE_LOG_METADATA_CONFIGS}
         elif topic in INTERNAL_TOPICS and "remote.storage.enable" in overrides:  # Kafka also accepts and ignores it
             overrides = {**overrides, "remote.storage.enable": "false"}
-        return apply_topic_overrides(self._default_log_config, resolver, overrides)
+        latest_resolver, latest_overrides, config = self._latest_log_config
+        if resolver is not latest_resolver or overrides != latest_overrides:
+            config = apply_topic_overrides(self._default_log_config, resolver, overrides)
+            self._latest_log_config = resolver, overrides, config
+        return config
 
 
 class DynamicConfigCache(Generic[V]):

@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from typing import NamedTuple, Protocol
 
 from odradek.config.views import LogConfig
@@ -330,6 +330,7 @@ def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
     return find_deletable_segments(state.segments.ascending(), bounds, config, now_ms, is_local=True)
 
 
+@lru_cache(maxsize=64)  # an offload applies local retention to each of its partitions
 def with_local_retention(config: LogConfig) -> LogConfig:
     """Return a config whose retention is the local retention, which applies even without the `delete` policy."""
     return replace(

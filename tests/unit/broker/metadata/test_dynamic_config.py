@@ -41,6 +41,14 @@ def test_invalid_stored_topic_configs_fall_back_to_defaults() -> None:
     assert DynamicBrokerConfig(ConfigResolver({}), 1).log_config("t", image) == LogConfig()
 
 
+def test_partitions_of_a_topic_share_its_log_config_until_it_changes() -> None:
+    configs = {(TOPIC_RESOURCE, "t"): {"retention.ms": "5"}}
+    image, config = MetadataImage("c", configs=configs), DynamicBrokerConfig(ConfigResolver({}), 1)
+    assert config.log_config("t", image) is config.log_config("t", image)
+    image = MetadataImage("c", configs={**configs, (BROKER_RESOURCE, ""): {"log.cleanup.policy": "compact"}})
+    assert config.log_config("t", image).is_compact
+
+
 def test_internal_topics_ignore_tiered_storage() -> None:
     topics = ("__consumer_offsets", "__transaction_state", "__share_group_state", "__remote_log_metadata", "t")
     image = MetadataImage("c", configs={(TOPIC_RESOURCE, name): {"remote.storage.enable": "true"} for name in topics})
