@@ -196,20 +196,26 @@ def _is_settled(partition: PartitionImage, active: Collection[int]) -> bool:
 
 
 def _plan_elections(image: MetadataImage, active: Collection[int]) -> Iterator[PartitionChangeRecord]:
-    """Choose each missing leader among the active replicas, or else all active brokers, by the lowest load."""
-    totals = Counter(partition.leader for topic in image.topics_by_name.values() for partition in topic.partitions)
-    everyone = sorted(active)
-    for topic in image.topics_by_name.values():
-        unsettled = [index for index, partition in enumerate(topic.partitions) if not _is_settled(partition, active)]
-        counts = Counter(partition.leader for partition in topic.partitions) if unsettled else Counter()
-        for index in unsettled:
-            leader = topic.partitions[index].leader
-            if leader not in active:
-                candidates = [replica for replica in topic.partitions[index].replicas if replica in active] or everyone
+    """Choose each missing leader among the active replicas, or else all active brokers, by the lowest load.
+
+    The changes of in-sync replicas alone come last, because those partitions are available meanwhile.
+    """
+    topics, everyone = image.topics_by_name.values(), sorted(active)
+    totals = Counter(partition.leader for topic in topics for partition in topic.partitions)
+    for topic in topics:
+        leaderless = [index for index, partition in enumerate(topic.partitions) if partition.leader not in active]
+        counts = Counter(partition.leader for partition in topic.partitions) if leaderless else Counter()
+        for index in leaderless:
+            if not _is_settled(partition := topic.partitions[index], active):
+                candidates = [replica for replica in partition.replicas if replica in active] or everyone
                 leader = min(candidates, key=lambda broker: (counts[broker], totals[broker]), default=NO_LEADER)
                 counts[leader] += 1
                 totals[leader] += 1
-            yield _change_partition(topic, index, leader, active, is_preferred=False)
+                yield _change_partition(topic, index, leader, active, is_preferred=False)
+    for topic in topics:
+        for index, partition in enumerate(topic.partitions):
+            if partition.leader in active and not _is_settled(partition, active):
+                yield _change_partition(topic, index, partition.leader, active, is_preferred=False)
 
 
 def _change_partition(

@@ -89,6 +89,12 @@ def test_failover_spreads_partitions_evenly_over_several_operations(monkeypatch:
     assert count_leaders(partitions(image)) == {2: 6, 3: 6, 4: 6}
 
 
+def test_leaders_are_elected_before_in_sync_replicas_shrink(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leadership, "MAX_RECORDS_PER_OPERATION", 3)
+    _, *changes = plan_failover(build_image(2, a=[[2, 1], [1, 2]], b=[[2, 1], [1, 2]]), live(2))
+    assert [(change.partition_id, change.leader) for change in changes] == [(1, 2), (1, 2)]
+
+
 def test_registration_that_is_newer_than_the_membership_is_not_fenced() -> None:
     image = build_image(3, a=[[3]])
     assert plan_failover(image, live(1, 2, end_offset=image.brokers[3].epoch)) == []
