@@ -38,6 +38,8 @@ class NewLog(NamedTuple):
     """The directory assigned by the metadata, or the zero UUID if there is none."""
     initialize: Callable[[PartitionLog], object] | None = None
     """Called with the new log in the thread that creates it. A StorageError fails the creation."""
+    start_offset: int = 0
+    """The base offset of the first segment."""
 
 
 class CreationResult(NamedTuple):
@@ -125,7 +127,7 @@ class LogCreation:
             # After a crash, a deleted log's offsets would apply to this one.
             if log_dir.has_checkpointed_offset(new_log.tp):
                 log_dir.retain_checkpoint_entries(self._has_log)
-            log = self._log_factory.create(path, new_log.tp, new_log.config, new_log.topic_id)
+            log = self._log_factory.create(path, new_log.tp, new_log.config, new_log.topic_id, new_log.start_offset)
         except StorageFailure:
             if is_new_path:
                 self._undo_creation(path)

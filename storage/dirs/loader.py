@@ -392,7 +392,9 @@ class LogFactory:
             log.mark_for_recopy_from(parameters.recovery_point)
         return log
 
-    def create(self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None) -> PartitionLog:
+    def create(
+        self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, start_offset: int = 0
+    ) -> PartitionLog:
         """Create the log of a new partition.
 
         Args:
@@ -400,6 +402,7 @@ class LogFactory:
             tp: The partition.
             config: The topic's config.
             topic_id: The topic's ID, or None if it has none.
+            start_offset: The base offset of the first segment.
 
         Raises:
             StorageFailure: A file operation failed.
@@ -412,7 +415,8 @@ class LogFactory:
                 self._fs.rename(path, os.path.join(os.path.dirname(path), name))
         except OSError as error:
             raise to_storage_failure("create", error, path) from error
-        return self._open(path, tp, config, LoadParameters(had_clean_shutdown=True), topic_id=topic_id)
+        parameters = LoadParameters(log_start_offset=start_offset, had_clean_shutdown=True)
+        return self._open(path, tp, config, parameters, topic_id=topic_id)
 
     def create_future_log(
         self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, log_start_offset: int

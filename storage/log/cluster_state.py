@@ -112,7 +112,7 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
     """Make a new, empty log continue at an offloaded offset. Creates a few files, but fsyncs nothing.
 
     Args:
-        log: The log, which no other thread may be using.
+        log: The log, which no other thread may be using. Creating it at the offloaded offset saves file operations.
         stored: The state at the offloaded offset.
         remote: The segments below the offloaded offset.
         log_start_offset: At most the offloaded offset.
@@ -121,7 +121,7 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
         StorageFailure: A file operation failed.
     """
     state, offset = log.state, stored.end_offset
-    assert state.config.is_cache and not log.log_end_offset and log_start_offset <= offset, (log, log_start_offset)
+    assert state.config.is_cache and not state.segments.active.size and log_start_offset <= offset, log
     state.producers.load(stored.producers, offset=offset, now_ms=0)  # only the periodic check expires producers
     if offset:
         state.with_storage_errors("restore", lambda: _start_at(state, offset))
@@ -142,10 +142,12 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
 
 
 def _start_at(state: LogState, offset: int) -> None:
-    segment = state.new_segment(offset)
-    segment.create_files()
-    state.segments.active.unlink()
-    state.segments.replace_all(segment)
+    if state.segments.active.base_offset != offset:
+        segment = state.new_segment(offset)
+        segment.create_files()
+        state.segments.active.unlink()
+        state.segments.replace_all(segment)
+    state.checkpointed_log_start_offset = 0
     state.position_cache.clear()
     state.write_queue.written_end_offset = offset
     if not state.producers.is_empty:  # for checks of the transaction index, and for log directory moves
