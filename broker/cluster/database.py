@@ -14,6 +14,7 @@ from odradek.broker.cluster.connection import DEFAULT_TIMEOUT_S, DatabaseConnect
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.errors import DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.writer import NewObject, Writer
+from odradek.config.constants import LONG_MAX
 from odradek.storage.remote.layout import data_range, parse_segment_key
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
 
@@ -23,6 +24,8 @@ COMMIT_TIMEOUT_S: Final = 5.0
 """Limits one attempt at a WAL commit, which gets another second for each megabyte."""
 MAX_MARKED_OBJECTS = 10_000
 """The objects that one operation of garbage collection examines, while offloads wait for it."""
+SEGMENTS_PER_PAGE = 2_000
+"""Decoding them blocks the event loop for about 10 ms."""
 
 MAX_DELAY_MS: Final = 1000 * 365 * 86_400_000
 """A thousand years. PostgreSQL rejects date arithmetic with the largest values of a config."""
@@ -66,7 +69,7 @@ class StoredPartition(NamedTuple):
     offloaded_offset: int
     state: bytes | None
     source_writers: Sequence[int]
-    segments: list[RemoteSegment]
+    segments: list[RemoteSegment] | RemoteLog
 
 
 class OffloadedState(NamedTuple):
@@ -234,7 +237,19 @@ class ClusterDatabase:
                 # asyncpg 0.32 writes beyond its allocation when it frees a row that has no columns.
                 await connection.fetch_once("SELECT 1", timeout_s=COMMIT_TIMEOUT_S)
 
-    async def read_wal(self, source_writer_id: int, after_sequence: int, max_bytes: int) -> list[WalRow]:
+    async def list_source_writers(self, partitions: Sequence[TopicIdPartition]) -> list[int]:
+        """Return the other writers whose WALs may continue any of the partitions. Call after `acquire_partitions`."""
+        query = """
+            SELECT DISTINCT unnest(source_writers) FROM unnest($1::bytea[], $2::integer[]) w (topic_id, partition)
+            JOIN odradek.partitions USING (topic_id, partition) ORDER BY 1
+        """
+        columns = [p.topic_id for p in partitions], [p.partition for p in partitions]
+        read = partial(self.catalog_connection.fetch, query, *columns, timeout_s=OPERATION_TIMEOUT_S)
+        return [row[0] for row in await _confirm_read(self.catalog_connection, read) if row[0] != self.writer.id]
+
+    async def read_wal(
+        self, source_writer_id: int, after_sequence: int, max_bytes: int, *, with_payloads: bool = True
+    ) -> list[WalRow]:
         """Return the next rows of a fenced writer's WAL, at least one unless it ends. Call after `acquire_partitions`.
 
         Raises:
@@ -244,10 +259,12 @@ class ClusterDatabase:
             SELECT sequence, directory, payload, object_keys FROM odradek.lock_writer($1) LEFT JOIN (
                 SELECT *, sum(length(directory) + length(payload)) OVER (
                     ORDER BY sequence ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS position
-                FROM (SELECT * FROM odradek.wal WHERE writer_id = $2 AND sequence > $3 ORDER BY sequence LIMIT 2000) w
+                FROM (SELECT sequence, directory, CASE WHEN $5 THEN payload ELSE '' END AS payload, object_keys
+                      FROM odradek.wal WHERE writer_id = $2 AND sequence > $3 ORDER BY sequence LIMIT 2000) w
             ) page ON coalesce(position, 0) < $4 ORDER BY sequence
         """
-        read = partial(self._change, self.catalog_connection, query, source_writer_id, after_sequence, max_bytes)
+        arguments = source_writer_id, after_sequence, max_bytes, with_payloads
+        read = partial(self._change, self.catalog_connection, query, *arguments)
         rows = await _confirm_read(self.catalog_connection, read)
         return [WalRow(*row) for row in rows if row[0] is not None]
 
@@ -271,15 +288,47 @@ class ClusterDatabase:
 
     async def read_partitions(self, partitions: Sequence[TopicIdPartition]) -> dict[TopicIdPartition, StoredPartition]:
         """Return the offloaded states and segments of partitions, from one snapshot. Deleted partitions are omitted."""
-        query = """
-            SELECT wanted.index, log_start_offset, checkpoint_offset, state, source_writers, ARRAY(
-                SELECT s FROM odradek.segments s WHERE (s.topic_id, s.partition) = (p.topic_id, p.partition)
-            ) FROM unnest($1::bytea[], $2::integer[]) WITH ORDINALITY wanted (topic_id, partition, index)
+        return await self._read_page(dict.fromkeys(partitions), None)
+
+    async def load_partitions(self, partitions: Sequence[TopicIdPartition]) -> dict[TopicIdPartition, StoredPartition]:
+        """Like `read_partitions`, for the owner while it opens them. The segments are in a compressed `RemoteLog`.
+
+        They are read in pages. Only a repair can change them meanwhile, and it makes the owner reload them.
+        """
+        loaded: dict[TopicIdPartition, StoredPartition] = {}
+        remotes = {partition: RemoteLog() for partition in partitions}
+        start_offsets: dict[TopicIdPartition, int | None] = dict.fromkeys(partitions)
+        while start_offsets:
+            max_count = max(SEGMENTS_PER_PAGE // len(start_offsets), 1)
+            page = await self._read_page(start_offsets, max_count)
+            for deleted in start_offsets.keys() - page.keys():
+                loaded.pop(deleted, None)
+            start_offsets = {}
+            for partition, stored in page.items():
+                remote = remotes[partition]
+                remote.replace((), stored.segments)
+                remote.compress()
+                loaded.setdefault(partition, stored._replace(segments=remote))
+                if len(stored.segments) == max_count:
+                    start_offsets[partition] = remote.end_offset
+        return loaded
+
+    async def _read_page(
+        self, start_offsets: Mapping[TopicIdPartition, int | None], max_count: int | None
+    ) -> dict[TopicIdPartition, StoredPartition]:
+        """Read up to `max_count` segments per partition. Only the first page, whose offset is None, has the state."""
+        query = f"""
+            SELECT index, log_start_offset, checkpoint_offset, CASE WHEN start IS NULL THEN state END, source_writers,
+                ARRAY(
+                    SELECT s FROM odradek.segments s WHERE (s.topic_id, s.partition) = (p.topic_id, p.partition)
+                    AND base_offset >= coalesce(start, -{LONG_MAX}) ORDER BY base_offset LIMIT $4
+                )
+            FROM unnest($1::bytea[], $2::integer[], $3::bigint[]) WITH ORDINALITY w (topic_id, partition, start, index)
             JOIN odradek.partitions p USING (topic_id, partition)
         """
-        topic_ids, indexes = [p.topic_id for p in partitions], [p.partition for p in partitions]
-        stored = {}
-        read = partial(self.catalog_connection.fetch, query, topic_ids, indexes, timeout_s=OPERATION_TIMEOUT_S)
+        partitions, stored = list(start_offsets), {}
+        columns = [p.topic_id for p in partitions], [p.partition for p in partitions], list(start_offsets.values())
+        read = partial(self.catalog_connection.fetch, query, *columns, max_count, timeout_s=OPERATION_TIMEOUT_S)
         for row in await _confirm_read(self.catalog_connection, read):
             partition = partitions[row[0] - 1]
             segments = [decode_segment_row(partition, segment) for segment in row[5]]

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -27,7 +27,7 @@ from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
 from odradek.broker.cluster.rejected_batches import PartitionRef, RejectedBatches
 from odradek.broker.cluster.wal.log import WriteAheadLog
-from odradek.broker.cluster.wal.reader import CorruptWal
+from odradek.broker.cluster.wal.reader import CorruptWal, find_idle_partitions
 from odradek.broker.cluster.wal.replay import Replay, replay_wals
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
@@ -154,6 +154,8 @@ class ClusterHosting:
         self._node_id = context.writer.node_id
         self._slots: dict[TopicPartition, _Slot] = {}
         self._acquiring: dict[_Slot, None] = {}
+        self._queued: OrderedDict[_Slot, None] = OrderedDict()  # OPENING, with nothing to replay and no log yet
+        self._has_queued = asyncio.Event()
         self._openings: dict[tuple[str, int], _Opening] = {}
         self._rejections = RejectedBatches(rejected_producers)
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
@@ -200,6 +202,7 @@ class ClusterHosting:
         """Start acquiring partitions. The first image must have been published."""
         self._context.database.notification_listeners.append(self._should_acquire.set)
         self._tasks.spawn("acquire", self._acquire_forever())
+        self._tasks.spawn("open idle", self._open_queued_forever())
         self._tasks.spawn("lease", self._watch_lease())
 
     async def wait_until_released(self) -> None:
@@ -262,6 +265,8 @@ class ClusterHosting:
                 await self._refresh_metadata()
                 break
         async for ref in sliced(refs):
+            self._prioritize(ref)
+        async for ref in sliced(refs):
             if (opening := self._openings.get(self._resolve(ref))) is not None:
                 remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
                 if remaining_s > 0:
@@ -295,8 +300,7 @@ class ClusterHosting:
             await self._context.database.advance_log_starts({key: offsets[o.partition] for key, o in owned.items()})
             for each in owned.values():
                 offset = offsets[each.partition]
-                removed = each.remote.overlapping(0, each.remote.end_offset_before(offset))
-                each.remote.replace(reversed(removed), ())
+                each.remote.remove_before(offset)
                 if not each.partition.log.is_closed:
                     each.partition.increment_log_start_offset(offset)
                 advanced.append(each.partition)
@@ -312,6 +316,11 @@ class ClusterHosting:
             return False
         self._tasks.spawn("retry", self._retry_later(slot, 0))
         return True
+
+    def _prioritize(self, ref: PartitionRef) -> None:
+        slot = self._slots.get(TopicPartition(*self._resolve(ref)))
+        if slot is not None and slot in self._queued:
+            self._queued.move_to_end(slot, last=False)
 
     def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
         topic, index = ref
@@ -506,27 +515,49 @@ class ClusterHosting:
             (internal if slot.tp.topic in INTERNAL_TOPICS else others).append(slot)
         self._reconcile(demoted)
         # Internal partitions have their own scan of the WALs, which is short and needs no objects.
-        for slots in (internal, others):
-            if slots:
-                self._tasks.spawn("open", self._open(slots))
+        if internal:
+            self._tasks.spawn("open", self._open(internal))
+        if others:
+            self._tasks.spawn("open", self._open_active_first(others))
+
+    async def _open_active_first(self, slots: list[_Slot]) -> None:
+        """Open the partitions that have records to replay. If there are many others, queue those."""
+        if len(slots) > PARTITIONS_PER_STEP:
+            idle = await find_idle_partitions(self._context, [slot.id for slot in slots])
+            self._queued.update((slot, None) for slot in slots if slot.id in idle)
+            self._has_queued.set()
+            slots = [slot for slot in slots if slot.id not in idle]
+        await self._open(slots)
+
+    async def _open_queued_forever(self) -> None:
+        while True:
+            await self._has_queued.wait()
+            while count := min(len(self._queued), PARTITIONS_PER_STEP):
+                await self._open_step([self._queued.popitem(last=False)[0] for _ in range(count)], None)
+            self._has_queued.clear()
 
     async def _open(self, slots: list[_Slot]) -> None:
         replays: list[Replay] = []
         for start in range(0, len(slots), PARTITIONS_PER_STEP):
-            step = slots[start : start + PARTITIONS_PER_STEP]
-            stored = await self._context.database.read_partitions([slot.id for slot in step])
-            # A partition without a row was deleted, as an image will soon show.
-            step = [slot for slot in step if slot.state is _State.OPENING and slot.id in stored]
-            creation = self._creations.spawn("create logs", self._create_logs(step, stored, replays))
-            for slot in step:
-                slot.task = creation
-            await asyncio.wait([creation])
+            await self._open_step(slots[start : start + PARTITIONS_PER_STEP], replays)
         await replay_wals(self._context, replays)
 
+    async def _open_step(self, step: list[_Slot], replays: list[Replay] | None) -> None:
+        stored = await self._context.database.load_partitions([slot.id for slot in step])
+        # A partition without a row was deleted, as an image will soon show.
+        step = [slot for slot in step if slot.state is _State.OPENING and slot.id in stored]
+        creation = self._creations.spawn("create logs", self._create_logs(step, stored, replays))
+        for slot in step:
+            slot.task = creation
+        await asyncio.wait([creation])
+
     async def _create_logs(
-        self, slots: list[_Slot], stored: Mapping[TopicIdPartition, StoredPartition], replays: list[Replay]
+        self, slots: list[_Slot], stored: Mapping[TopicIdPartition, StoredPartition], replays: list[Replay] | None
     ) -> None:
-        """Create logs at their offloaded offsets. Add those with source WALs to `replays`, and finish the others."""
+        """Create logs at their offloaded offsets. Add those with source WALs to `replays`, and finish the others.
+
+        `replays` is None if the source WALs are known to have no records of these partitions.
+        """
         image = self._context.image()
         configs = {name: self._partitions.get_log_config(name, image) for name in {slot.tp.topic for slot in slots}}
         new_logs = [
@@ -535,6 +566,7 @@ class ClusterHosting:
                 slot.id.topic_id,
                 configs[slot.tp.topic],
                 initialize=partial(restore_log, stored=stored[slot.id]),
+                start_offset=stored[slot.id].offloaded_offset,
             )
             for slot in slots
         ]
@@ -549,7 +581,7 @@ class ClusterHosting:
             log, _ = result.logs[slot.tp]
             sources = [writer for writer in stored[slot.id].source_writers if writer != self._context.writer.id]
             on_done = partial(self._on_replayed, slot, log, stored[slot.id], has_other_sources=bool(sources))
-            if sources:
+            if sources and replays is not None:
                 replays.append(Replay((slot.id.topic_id, slot.id.partition), log, sources, on_done))
             else:
                 on_done(None)
@@ -591,7 +623,7 @@ class ClusterHosting:
                 histogram = self.failover_seconds if owned.has_other_sources else self.open_seconds
                 histogram.observe(self._loop.time() - opening.started_s)
             self._serve(slot)
-            if owned.has_other_sources:
+            if owned.has_other_sources and not self._queued:  # each offload scans all partitions
                 self._offloader.request()
 
     # --- releasing ---

@@ -88,6 +88,7 @@ CONSTANTS = {
     "broker.cluster.catalog.packs.MAX_SHARED_PACK_BYTES": (2 * KIB,),
     "broker.cluster.catalog.packs.MIN_LINKED_CHUNK_BYTES": (1,),
     "broker.cluster.controller.BATCHES_PER_READ": (2,),
+    "broker.cluster.database.SEGMENTS_PER_PAGE": (5,),
     "broker.cluster.host.PARTITIONS_PER_STEP": (2,),
     "broker.cluster.wal.reader.PAGE_BYTES": (KIB,),
     "broker.metadata.controller.base.MAX_INLINE_OPERATION_SIZE": (2,),
@@ -95,6 +96,7 @@ CONSTANTS = {
     "broker.partition.internal_log.LOAD_BUFFER_BYTES": (300,),
     "broker.remote.topic_catalog.MIN_OBSOLETE_RECORDS": (4,),
     "broker.runtime.limits.MAX_OPEN_SEGMENT_FILES": (0,),  # selects the minimum
+    "storage.remote.metadata.SEGMENTS_PER_BLOCK": (2,),
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
 }

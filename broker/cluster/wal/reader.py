@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -16,11 +16,13 @@ from odradek.broker.cluster.wal.format import INLINE, DirectoryEntry, compute_ch
 from odradek.broker.runtime.backoff import Backoff
 from odradek.protocol.records.batch import iter_batches
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
-from odradek.storage.remote.metadata import ObjectRange
+from odradek.storage.remote.metadata import ObjectRange, TopicIdPartition
 
 logger: Final = logging.getLogger(__name__)
 
 PAGE_BYTES = 4 << 20
+DIRECTORY_PAGE_BYTES: Final = 256 << 10
+"""Decoding these directories blocks the event loop for about 5 ms."""
 MAX_RANGE_BYTES: Final = 2 << 20
 """Adjacent entries are read with one request up to this size."""
 MAX_CONCURRENT_READS: Final = 8
@@ -129,6 +131,26 @@ async def read_wal(
     if damaged:
         message = f"the WAL of writer {source_writer_id:016x} has damaged or missing records, such as in {example}"
         raise CorruptWal(message, damaged)
+
+
+async def find_idle_partitions(
+    context: ClusterContext, partitions: Sequence[TopicIdPartition]
+) -> set[TopicIdPartition]:
+    """Return the partitions that have no entry in the WALs of their source writers. Call after `acquire_partitions`.
+
+    Raises:
+        WriterFenced: This writer is fenced.
+    """
+    database, written = context.database, set[PartitionKey]()
+    for source in await database.list_source_writers(partitions):
+        sequence = 0
+        while rows := await database.read_wal(source, sequence, DIRECTORY_PAGE_BYTES, with_payloads=False):
+            sequence = rows[-1].sequence
+            try:
+                written.update((e.topic_id, e.partition) for row in rows for e in decode_directory(row.directory))
+            except ValueError:
+                return set()  # the row may have records of any partition, as the replay will report
+    return {partition for partition in partitions if (partition.topic_id, partition.partition) not in written}
 
 
 def find_ranges(row: WalRow, wanted: Mapping[PartitionKey, int]) -> list[EntryRange]:

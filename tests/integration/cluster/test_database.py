@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from unittest.mock import Mock
 
 import asyncpg
 import pytest
@@ -19,6 +20,8 @@ from odradek.broker.cluster.errors import (
     WriterFenced,
 )
 from odradek.broker.cluster.schema import ensure_schema
+from odradek.broker.cluster.wal.format import DirectoryEntry, encode_directory
+from odradek.broker.cluster.wal.reader import find_idle_partitions
 from odradek.broker.cluster.writer import NewObject, Writer
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from tests.support.postgres import Postgres
@@ -141,6 +144,30 @@ async def test_ownership_passes_only_by_release_or_fencing(join: Join) -> None:
     assert await third.read_partitions([PARTITION]) == {PARTITION: (0, 5, b"state", sources, [segment])}
 
 
+async def test_the_owner_loads_segments_in_pages(join: Join, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.cluster.database.SEGMENTS_PER_PAGE", 3)
+    monkeypatch.setattr("odradek.storage.remote.metadata.decode_aborted_txns", lambda _: [])
+    database, empty, deleted = await join(1), PARTITION._replace(partition=1), PARTITION._replace(partition=2)
+    await database.acquire_partitions({PARTITION: 1, empty: 1}, 0)
+    segments = [await offload(database, offset, offset + 2) for offset in range(0, 14, 2)]
+    loaded = await database.load_partitions([empty, PARTITION, deleted])
+    assert {key: (stored.state, list(stored.segments)) for key, stored in loaded.items()} == {
+        PARTITION: (b"state", segments),
+        empty: (None, []),
+    }
+
+
+async def test_a_damaged_wal_row_makes_no_partition_idle(join: Join) -> None:
+    first, second, idle = await join(1), await join(2), PARTITION._replace(partition=1)
+    await first.acquire_partitions({PARTITION: 1, idle: 1}, 0)
+    await first.commit_wal(1, encode_directory([DirectoryEntry(PARTITION.topic_id, 0, 0, 1, 0, 0, 1, 0)]), b"x", ())
+    await second.fence(first.writer.id, None)
+    partitions, context = await second.acquire_partitions({PARTITION: 2, idle: 2}, 0), Mock(database=second)
+    assert await find_idle_partitions(context, partitions) == {idle}
+    await second.catalog_connection.fetch("UPDATE odradek.wal SET directory = directory || 'x'::bytea")
+    assert await find_idle_partitions(context, partitions) == set()
+
+
 async def test_garbage_is_what_no_partition_needs(join: Join) -> None:
     first, second = await join(1), await join(2)
     await first.acquire_partitions({PARTITION: 1}, 0)
@@ -245,7 +272,13 @@ async def test_probe_leaves_no_row_and_heartbeats_publish_its_outcome(join: Join
 
 
 @pytest.mark.parametrize(
-    "read", [lambda db: db.read_wal(1, 0, 1000), lambda db: db.read_partitions([PARTITION])], ids=["wal", "partitions"]
+    "read",
+    [
+        lambda db: db.read_wal(1, 0, 1000),
+        lambda db: db.load_partitions([PARTITION]),
+        lambda db: db.list_source_writers([PARTITION]),
+    ],
+    ids=["wal", "partitions", "sources"],
 )
 async def test_a_takeover_does_not_trust_a_server_that_cannot_commit(
     join: Join, read: Callable[[ClusterDatabase], Awaitable[object]]

@@ -1,0 +1,59 @@
+"""Idle partitions do not delay the failover of those that clients use."""
+
+from __future__ import annotations
+
+import asyncio
+import os.path
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from odradek.broker.cluster import host
+from tests.simulation.client import Client
+from tests.simulation.runner import Result
+from tests.simulation.simulation import Simulation
+from tests.simulation.workloads.producer import Producer
+from tests.simulation.workloads.records import list_offset, read_log
+from tests.support.batches import Record
+
+pytestmark = pytest.mark.external
+
+PARTITION_COUNT = 60
+
+
+def test_active_and_requested_partitions_are_opened_first(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
+    active, requested, other = (("t", PARTITION_COUNT - distance) for distance in (1, 2, 3))
+
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_cluster({"odradek.cluster.checkpoint.interval.ms": "5000"}, size=1, dir_count=1)
+        await simulation.start_nodes()
+        node, client = simulation.nodes[0], Client(simulation, "client")
+        await client.create_topic("t", PARTITION_COUNT)
+        producer, opened = Producer(client), list[str]()
+        for partition in (active, requested, other):
+            await producer.send(partition, [Record(b"offloaded", timestamp=simulation.now_ms())])
+        await asyncio.sleep(6)
+        await producer.send(active, [Record(b"replayed", timestamp=simulation.now_ms())])
+        node.power_off()
+        node.power_on()
+
+        def on_change(operation: str, path: str) -> None:
+            if operation == "mkdir" and os.path.basename(path).startswith("t-"):
+                opened.append(os.path.basename(path))
+                simulation.kernel.sleep(0.1)
+
+        node.disks[0].on_change.append(on_change)
+        await simulation.start_nodes()
+        reader = Client(simulation, "reader")
+        assert await reader.retry(partial(list_offset, reader, requested, -1)) == 1
+        assert opened[0] == f"t-{active[1]}"
+        assert len(opened) < PARTITION_COUNT / 2
+        await asyncio.sleep(10)
+        assert len(opened) == PARTITION_COUNT
+        assert [len(await read_log(reader, each, is_committed=False)) for each in (active, other)] == [2, 1]
+
+    simulate(scenario)
