@@ -25,7 +25,7 @@ COMMIT_TIMEOUT_S: Final = 5.0
 MAX_MARKED_OBJECTS = 10_000
 """The objects that one operation of garbage collection examines, while offloads wait for it."""
 SEGMENTS_PER_PAGE = 2_000
-"""Decoding them blocks the event loop for about 10 ms."""
+"""Decoding them blocks the event loop for about 25 ms."""
 
 MAX_DELAY_MS: Final = 1000 * 365 * 86_400_000
 """A thousand years. PostgreSQL rejects date arithmetic with the largest values of a config."""
@@ -317,11 +317,12 @@ class ClusterDatabase:
         self, start_offsets: Mapping[TopicIdPartition, int | None], max_count: int | None
     ) -> dict[TopicIdPartition, StoredPartition]:
         """Read up to `max_count` segments per partition. Only the first page, whose offset is None, has the state."""
+        # The planner uses the index order if it cannot see the limit. Otherwise each page may sort all later rows.
         query = f"""
             SELECT index, log_start_offset, checkpoint_offset, CASE WHEN start IS NULL THEN state END, source_writers,
                 ARRAY(
                     SELECT s FROM odradek.segments s WHERE (s.topic_id, s.partition) = (p.topic_id, p.partition)
-                    AND base_offset >= coalesce(start, -{LONG_MAX}) ORDER BY base_offset LIMIT $4
+                    AND base_offset >= coalesce(start, -{LONG_MAX}) ORDER BY base_offset LIMIT (SELECT $4::bigint)
                 )
             FROM unnest($1::bytea[], $2::integer[], $3::bigint[]) WITH ORDINALITY w (topic_id, partition, start, index)
             JOIN odradek.partitions p USING (topic_id, partition)

@@ -117,19 +117,20 @@ class RemoteLog:
 
     def __init__(self, segments: Iterable[RemoteSegment] = ()) -> None:
         self._blocks: list[_Block] = []
-        self._recent = sorted(segments, key=_BASE_OFFSET)  # the segments after the last block
-        self._count = len(self._recent)
-        self.size_bytes = sum(segment.size for segment in self._recent)
+        if isinstance(segments, RemoteLog):  # a copy shares the blocks, instead of decompressing them
+            self._blocks = segments._blocks.copy()
+            aborts, segments = segments._spanning_aborts.copy(), segments._recent.copy()
+        else:
+            segments = sorted(segments, key=_BASE_OFFSET)
+            aborts = [txn for s in segments if s.spanning_aborts for txn in decode_aborted_txns(s.spanning_aborts)]
+        self._recent: list[RemoteSegment] = segments  # the segments after the last block
+        self._spanning_aborts: list[AbortedTxn] = aborts
+        self._count = len(self._recent) + sum(block.segment_count for block in self._blocks)
+        self.size_bytes = sum(part.size for part in self._recent) + sum(block.size for block in self._blocks)
         self.highest_offset = max(self.end_offset - 1, NO_OFFSET)
         """The last offset of the newest segment. As in Kafka, it is kept when all segments are removed."""
         self.cleaner_offset = 0
         """The offset below which the segments have been compacted. Used in cluster mode, and stored by offloads."""
-        self._spanning_aborts = [
-            txn
-            for segment in self._recent
-            if segment.spanning_aborts
-            for txn in decode_aborted_txns(segment.spanning_aborts)
-        ]
 
     def __len__(self) -> int:
         return self._count

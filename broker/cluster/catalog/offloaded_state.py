@@ -34,6 +34,6 @@ def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
         CorruptSnapshot: The stored state is damaged, or has an unknown version.
         StorageFailure: A file operation failed.
     """
-    remote = stored.segments if isinstance(stored.segments, RemoteLog) else RemoteLog(stored.segments)
+    remote = RemoteLog(stored.segments)
     restore_state(log, read_state(stored), remote, min(stored.log_start_offset, stored.offloaded_offset))
     return remote

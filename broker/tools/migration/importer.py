@@ -228,7 +228,7 @@ async def _store_states(context: ClusterContext, logs: Sequence[SourceLog]) -> N
     database, states = context.database, []
     stored = await database.read_partitions([log.id for log in logs])
     for log in logs:
-        state = log.read_state(stored[log.id].segments, SystemClock().now_ms())
+        state = log.read_state(list(stored[log.id].segments), SystemClock().now_ms())
         states.append(OffloadedState(log.id, -1, log.end_offset, encode_stored_state(state)))
     await database.commit_offload(objects=(), segments=(), states=states, trim_sequence=0)
     await database.release_partitions({log.id: log.end_offset for log in logs})

@@ -44,6 +44,7 @@ def test_random_changes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         action = rng.choices(["append", "compress", "merge", "remove", "expire"], [12, 4, 2, 1, 1])[0]
         if action == "compress":
             log.compress()
+            log = RemoteLog(log)
         elif action == "append" or not segments:
             segments.append(create_segment(rng, end_offset, end_offset := end_offset + rng.randint(1, 3)))
             log.replace((), segments[-1:])
