@@ -87,12 +87,13 @@ class _State(Enum):
 class _Slot:
     """One period in which this broker owns a partition, or tries to."""
 
-    __slots__ = ("id", "owned", "state", "task", "tp")
+    __slots__ = ("id", "is_requested", "owned", "state", "task", "tp")
 
     def __init__(self, partition_id: TopicIdPartition) -> None:
         self.id = partition_id
         self.tp = TopicPartition(partition_id.topic, partition_id.partition)
         self.state = _State.ACQUIRING
+        self.is_requested = False  # whether a request has waited for it
         self.owned: OwnedPartition | None = None  # set after the replay
         self.task: asyncio.Task[None] | None = None  # creates or prepares the log, which must outlive it
 
@@ -264,13 +265,11 @@ class ClusterHosting:
             if self._resolve(ref) not in self._openings:
                 await self._refresh_metadata()
                 break
-        async for ref in sliced(refs):
-            self._prioritize(ref)
-        async for ref in sliced(refs):
-            if (opening := self._openings.get(self._resolve(ref))) is not None:
-                remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
-                if remaining_s > 0:
-                    await asyncio.wait([opening.ended], timeout=remaining_s)
+        openings = [opening async for ref in sliced(refs) if (opening := self._prioritize(ref)) is not None]
+        async for opening in sliced(openings):
+            remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
+            if remaining_s > 0 and not opening.ended.done():
+                await asyncio.wait([opening.ended], timeout=remaining_s)
 
     def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader, tenant: str) -> None:
         """Keep a new producer's later batches from overtaking this one, in case the partition is opened in between."""
@@ -317,10 +316,14 @@ class ClusterHosting:
         self._tasks.spawn("retry", self._retry_later(slot, 0))
         return True
 
-    def _prioritize(self, ref: PartitionRef) -> None:
-        slot = self._slots.get(TopicPartition(*self._resolve(ref)))
-        if slot is not None and slot in self._queued:
-            self._queued.move_to_end(slot, last=False)
+    def _prioritize(self, ref: PartitionRef) -> _Opening | None:
+        """If a partition is being opened, let it overtake the idle ones, and return its opening."""
+        tp = TopicPartition(*self._resolve(ref))
+        if (opening := self._openings.get(tp)) is not None and (slot := self._slots.get(tp)) is not None:
+            slot.is_requested = True
+            if slot in self._queued:
+                self._queued.move_to_end(slot, last=False)
+        return opening
 
     def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
         topic, index = ref
@@ -524,7 +527,10 @@ class ClusterHosting:
         """Open the partitions that have records to replay. If there are many others, queue those."""
         if len(slots) > PARTITIONS_PER_STEP:
             idle = await find_idle_partitions(self._context, [slot.id for slot in slots])
-            self._queued.update((slot, None) for slot in slots if slot.id in idle)
+            for slot in slots:
+                if slot.id in idle:
+                    self._queued[slot] = None
+                    self._queued.move_to_end(slot, last=not slot.is_requested)
             self._has_queued.set()
             slots = [slot for slot in slots if slot.id not in idle]
         await self._open(slots)
