@@ -49,6 +49,7 @@ SUITES = {
     "share": Suite("share", "share groups against Apache Kafka (6 minutes)", "jvm loadgen", rounds=3),
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),
     "cluster": Suite("cluster", "against three Kafka nodes (17 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
+    "cluster-scale": Suite("cluster_scale", "failovers with 100,000 partitions and a large catalog (7 minutes)"),
     "snapshots": Suite(
         "snapshots",
         "cluster snapshots and restore (6 minutes, 20 GiB)",

@@ -935,7 +935,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="properties of Odradek's brokers")
 
 
-def run(bench: Bench) -> None:
+def run(bench: Bench, parts: Mapping[str, Callable[[Testbed, Bench], None]] = PARTS) -> None:
     def on_alarm(*_: object) -> None:
         raise PartTimeout
 
@@ -943,7 +943,7 @@ def run(bench: Bench) -> None:
         log(f"running {name}")
         try:
             signal.alarm(math.ceil(bench.options.part_seconds))
-            PARTS[name](testbed, bench)
+            parts[name](testbed, bench)
         except PartTimeout as error:
             raise TimeoutError("--part-seconds has passed") from error
         finally:
@@ -954,4 +954,4 @@ def run(bench: Bench) -> None:
     signal.signal(signal.SIGALRM, on_alarm)
     with contextlib.ExitStack() as stack:
         testbed = Testbed(stack, bench)
-        bench.run_parts({name: functools.partial(run_part, name) for name in PARTS})
+        bench.run_parts({name: functools.partial(run_part, name) for name in parts})
