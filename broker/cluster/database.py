@@ -317,12 +317,11 @@ class ClusterDatabase:
         self, start_offsets: Mapping[TopicIdPartition, int | None], max_count: int | None
     ) -> dict[TopicIdPartition, StoredPartition]:
         """Read up to `max_count` segments per partition. Only the first page, whose offset is None, has the state."""
-        # The planner uses the index order if it cannot see the limit. Otherwise each page may sort all later rows.
         query = f"""
             SELECT index, log_start_offset, checkpoint_offset, CASE WHEN start IS NULL THEN state END, source_writers,
                 ARRAY(
                     SELECT s FROM odradek.segments s WHERE (s.topic_id, s.partition) = (p.topic_id, p.partition)
-                    AND base_offset >= coalesce(start, -{LONG_MAX}) ORDER BY base_offset LIMIT (SELECT $4::bigint)
+                    AND base_offset >= coalesce(start, -{LONG_MAX}) ORDER BY base_offset LIMIT $4
                 )
             FROM unnest($1::bytea[], $2::integer[], $3::bigint[]) WITH ORDINALITY w (topic_id, partition, start, index)
             JOIN odradek.partitions p USING (topic_id, partition)
