@@ -9,6 +9,7 @@ Source: DynamicBrokerConfig, DynamicConfigPublisher.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Generic, TypeVar
 
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
@@ -38,7 +39,6 @@ class DynamicBrokerConfig:
         self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
         self._resolver = static
         self._default_log_config = build_log_config(static, {})
-        self._latest_log_config = static, _EMPTY, self._default_log_config  # with its resolver and overrides
 
     def resolver(self, image: MetadataImage) -> ConfigResolver:
         """Layer the dynamic broker configs over the static config.
@@ -80,11 +80,14 @@ class DynamicBrokerConfig:
             overrides = {**overrides, **REMOTE_LOG_METADATA_CONFIGS}
         elif topic in INTERNAL_TOPICS and "remote.storage.enable" in overrides:  # Kafka also accepts and ignores it
             overrides = {**overrides, "remote.storage.enable": "false"}
-        latest_resolver, latest_overrides, config = self._latest_log_config
-        if resolver is not latest_resolver or overrides != latest_overrides:
-            config = apply_topic_overrides(self._default_log_config, resolver, overrides)
-            self._latest_log_config = resolver, overrides, config
-        return config
+        return _apply_overrides(self._default_log_config, resolver, tuple(overrides.items()))
+
+
+@lru_cache(maxsize=1)  # the partitions of a topic are opened one after another; worker threads also call this
+def _apply_overrides(
+    inherited: LogConfig, resolver: ConfigResolver, overrides: tuple[tuple[str, str], ...]
+) -> LogConfig:
+    return apply_topic_overrides(inherited, resolver, dict(overrides))
 
 
 class DynamicConfigCache(Generic[V]):
