@@ -9,6 +9,7 @@ Source: DynamicBrokerConfig, DynamicConfigPublisher.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Generic, TypeVar
 
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
@@ -71,7 +72,7 @@ class DynamicBrokerConfig:
             image: Source of the dynamic configs and topic overrides.
 
         Returns:
-            The effective config. Topics without overrides share one instance.
+            The effective config. Topics without overrides share one instance, and so do consecutive calls for a topic.
         """
         resolver = self.resolver(image)
         overrides = image.topic_config(topic)
@@ -79,7 +80,14 @@ class DynamicBrokerConfig:
             overrides = {**overrides, **REMOTE_LOG_METADATA_CONFIGS}
         elif topic in INTERNAL_TOPICS and "remote.storage.enable" in overrides:  # Kafka also accepts and ignores it
             overrides = {**overrides, "remote.storage.enable": "false"}
-        return apply_topic_overrides(self._default_log_config, resolver, overrides)
+        return _apply_overrides(self._default_log_config, resolver, tuple(overrides.items()))
+
+
+@lru_cache(maxsize=1)  # the partitions of a topic are opened one after another; worker threads also call this
+def _apply_overrides(
+    inherited: LogConfig, resolver: ConfigResolver, overrides: tuple[tuple[str, str], ...]
+) -> LogConfig:
+    return apply_topic_overrides(inherited, resolver, dict(overrides))
 
 
 class DynamicConfigCache(Generic[V]):
