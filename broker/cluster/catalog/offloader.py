@@ -13,8 +13,8 @@ partition, the first to commit wins. The other one omits the partition, and is r
 move therefore waits for a periodic round that consists mostly of its own records, instead of uploading them again.
 
 Producers wait for WAL objects, which share the network and the store with an offload. A periodic round that follows an
-idle period therefore sends one request at a time. If that cannot keep up, the next round is due immediately and uploads
-in parallel, as the rounds for a move and all retries do.
+idle period therefore sends one request at a time. It uploads its remaining packs in parallel once the WAL is half
+full, a move waits for it, or the disk needs space. Retries and all other rounds upload in parallel from the start.
 """
 
 from __future__ import annotations
@@ -66,6 +66,10 @@ class OffloadableWal(Protocol):
     @property
     def committed_sequence(self) -> int:
         """The sequence of the last committed row."""
+
+    @property
+    def is_half_full(self) -> bool:
+        """Whether the WAL has half of the size at which producers wait."""
 
     async def wait_committed(self, partition: Partition, end_offset: int) -> None:
         """Wait until a partition's records below an offset are committed, or raise PartitionError."""
@@ -123,6 +127,7 @@ class Offloader:
         self._tasks = context.tasks.create_child()
         self._periodic_captures: list[_Capture] = []  # of the round in progress
         self._periodic_round_ended = asyncio.Event()
+        self._is_urgent = False  # whether the current or next periodic round uploads in parallel
         self._trimmed_sequence = 0
         self._completed_s = loop_time_s()
         self._evictable: OrderedDict[Partition, None] = OrderedDict()
@@ -153,6 +158,7 @@ class Offloader:
 
     def free_space(self) -> None:
         """Start an offload, and apply local retention to all partitions, including the idle ones."""
+        self._is_urgent = True
         self.request()
         self._evictable.update((owned.partition, None) for owned in self._context.owned.values())
         self._has_evictable.set()
@@ -174,6 +180,7 @@ class Offloader:
         for _ in range(2):  # the next periodic round may begin immediately, with all the remaining records
             own_count = sum(capture.record_count for capture in self._periodic_captures if capture.owned in members)
             if 2 * own_count > sum(capture.record_count for capture in self._periodic_captures):
+                self._is_urgent = True
                 self._periodic_round_ended.clear()
                 await self._periodic_round_ended.wait()
         await self._run_until_complete(subset)
@@ -181,8 +188,9 @@ class Offloader:
     async def _run_periodically(self) -> None:
         while True:
             await self._offload_for_cleaner_until_due()
-            await self._run_until_complete(None, is_parallel=self.age_s < MIN_IDLE_S)
-            self._completed_s = loop_time_s()
+            self._is_urgent |= self.age_s < MIN_IDLE_S
+            await self._run_until_complete(None)
+            self._completed_s, self._is_urgent = loop_time_s(), False
 
     async def _offload_for_cleaner_until_due(self) -> None:
         """Wait for the next periodic round. Rounds for the cleaner do not overlap it, or it might never trim."""
@@ -209,12 +217,12 @@ class Offloader:
                     await asyncio.sleep(0)
             self._evictable.clear()
 
-    async def _run_until_complete(self, subset: list[OwnedPartition] | None, *, is_parallel: bool = True) -> None:
+    async def _run_until_complete(self, subset: list[OwnedPartition] | None) -> None:
         backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         while True:
             delay_s = backoff.next_delay_s()
             try:
-                if await self._run_round(subset, is_parallel=is_parallel):
+                if await self._run_round(subset):
                     self.last_error = None
                     return
             except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as error:
@@ -227,12 +235,12 @@ class Offloader:
                 if subset is None:
                     self._periodic_captures = []
                     self._periodic_round_ended.set()
-            is_parallel = True
+            self._is_urgent |= subset is None
             await asyncio.sleep(delay_s)
 
-    async def _run_round(self, subset: list[OwnedPartition] | None, *, is_parallel: bool) -> bool:
+    async def _run_round(self, subset: list[OwnedPartition] | None) -> bool:
         """Offload some partitions, or all of them and trim the WAL. Return False if the round must be repeated."""
-        sequence, started_s = 0, loop_time_s()
+        sequence, started_s, is_periodic = 0, loop_time_s(), subset is None
         captures: list[_Capture] = []
         if subset is None:
             self._is_due.clear()
@@ -258,7 +266,11 @@ class Offloader:
                 planned += (
                     [link_segment(source, chunks, log) for source in capture.planned] if chunks else capture.planned
                 )
-        async with upload_segments(self._context, planned, is_parallel=is_parallel) as packs, self._commit_lock:
+
+        def is_urgent() -> bool:
+            return not is_periodic or self._is_urgent or self._wal.is_half_full
+
+        async with upload_segments(self._context, planned, is_urgent=is_urgent) as packs, self._commit_lock:
             return await self._commit(captures, packs, sequence, started_s)
 
     async def _commit(self, captures: list[_Capture], packs: UploadedPacks, sequence: int, started_s: float) -> bool:

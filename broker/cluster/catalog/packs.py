@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 from typing import Final, NamedTuple
@@ -114,14 +114,15 @@ def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: Par
 
 @asynccontextmanager
 async def upload_segments(
-    context: ClusterContext, planned: Sequence[PlannedSegment], *, is_parallel: bool = True
+    context: ClusterContext, planned: Sequence[PlannedSegment], *, is_urgent: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[UploadedPacks]:
     """Upload segments in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
         context: Provides the writer, the store and the executors.
         planned: Segments of any partitions. Each can be used only once.
-        is_parallel: Whether to send several packs and parts at a time, which is faster but delays other requests.
+        is_urgent: Is called before each pack. Until it returns True, one request is sent at a time, which is slower
+            but delays other requests less.
 
     Raises:
         RemoteStorageError: An upload failed.
@@ -135,7 +136,7 @@ async def upload_segments(
     with ExitStack() as reservations:
         groups = _group([entry for entry in entries if entry.error is None])
         packs = [_Pack(reservations.enter_context(context.writer.new_object("packs")), group) for group in groups]
-        await _upload_packs(context, packs, is_parallel=is_parallel)
+        await _upload_packs(context, packs, is_urgent)
         yield UploadedPacks(
             [pack.object._replace(size=pack.size) for pack in packs],
             [entry.segment for entry in entries if entry.segment is not None and entry.source.batches.is_valid()],
@@ -255,22 +256,22 @@ class _Pack:
         yield read_index
 
 
-async def _upload_packs(context: ClusterContext, packs: Sequence[_Pack], *, is_parallel: bool) -> None:
+async def _upload_packs(context: ClusterContext, packs: Sequence[_Pack], is_urgent: Callable[[], bool]) -> None:
     """Upload packs. After a failure, start no more, and raise it when the running uploads have ended."""
     remaining, tasks = deque(packs), TaskOwner("packs")
     errors: list[StorageError] = []
+    while remaining and not is_urgent():
+        await remaining.popleft().upload(context, is_parallel=False)
 
     async def work() -> None:
         try:
             while remaining and not errors:
-                await remaining.popleft().upload(context, is_parallel=is_parallel)
+                await remaining.popleft().upload(context, is_parallel=True)
         except StorageError as error:
             errors.append(error)
 
     try:
-        await asyncio.gather(
-            *[tasks.spawn("upload", work()) for _ in packs[: MAX_CONCURRENT_PACKS if is_parallel else 1]]
-        )
+        await asyncio.gather(*[tasks.spawn("upload", work()) for _ in range(min(len(remaining), MAX_CONCURRENT_PACKS))])
     finally:
         await tasks.close()
     if errors:

@@ -70,6 +70,11 @@ class WalCapacity:
         return self.size_bytes >= self._offload_bytes or self.batch_count >= OFFLOAD_BATCHES
 
     @property
+    def is_half_full(self) -> bool:
+        """Whether half of the bytes or batches at which producers wait are committed."""
+        return 2 * self.size_bytes >= self.max_bytes or 2 * self.batch_count >= FULL_FACTOR * OFFLOAD_BATCHES
+
+    @property
     def has_reserve(self) -> bool:
         """Whether coordinators may append."""
         return not self._exceeds_limits(RESERVE_BYTES, OFFLOAD_BATCHES)

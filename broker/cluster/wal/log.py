@@ -173,6 +173,11 @@ class WriteAheadLog:
         """The age of the commit in flight, including its retries, or 0 if there is none."""
         return 0.0 if self._commit_started_s is None else self._loop.time() - self._commit_started_s
 
+    @property
+    def is_half_full(self) -> bool:
+        """See `OffloadableWal`."""
+        return self.capacity.is_half_full
+
     def start(self) -> None:
         """Start committing. The writer must be registered."""
         self._tasks.spawn("wal", self._run())

@@ -373,6 +373,35 @@ async def test_only_offloads_that_fall_behind_upload_in_parallel(
     assert stored_counts == ([0, 0, 0] if is_parallel else [0, 1, 2])
 
 
+@pytest.mark.parametrize("reason", ["move", "disk space", "WAL size"])
+async def test_an_offload_continues_in_parallel_once_it_is_urgent(
+    take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    monkeypatch.setattr(offloader, "MIN_IDLE_S", 0)
+    monkeypatch.setattr(packs, "LARGE_SEGMENT_BYTES", 1)
+    node = await take_over()
+    stored_counts: list[int] = []
+    moves: list[asyncio.Task[None]] = []
+
+    async def become_urgent() -> None:
+        stored_counts.append(node.store.put_count)
+        if len(stored_counts) > 1:
+            return
+        if reason == "move":
+            moves.append(asyncio.create_task(node.offloader.offload(node.context.owned.values())))
+        elif reason == "disk space":
+            node.offloader.free_space()
+        else:
+            monkeypatch.setattr(type(node.wal.capacity), "max_bytes", 2 * node.wal.capacity.size_bytes)
+
+    node.store.before_put = become_urgent
+    for topic in "abc":
+        await node.append(await node.open(topic), batch())
+    await node.offload_all()
+    await asyncio.gather(*moves)
+    assert stored_counts == [0, 1, 1]
+
+
 async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
     async def fail() -> None:
         raise RemoteStorageError("down")
