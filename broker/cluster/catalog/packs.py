@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.storage.errors import StorageError
+from odradek.storage.errors import CorruptRecord, StorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, OffsetRange, RangeUpload, StoredChunk
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
@@ -243,8 +243,12 @@ class _Pack:
         data_position, (start_offset, end_offset) = self.size, batches.offsets
         batches.open()
         yield from iter(batches.read, b"")
+        indexed = decode_aborted_txns(txn_index)
+        # The index has no checksum and is never synced, so a failed write shows only as zeros.
+        if any(txn.last_offset == txn.last_stable_offset == 0 for txn in indexed):
+            raise CorruptRecord(f"the transaction index of {partition} at offset {start_offset} is damaged")
         # A later marker may never be committed. If it is, the segment that has it lists it in `spanning_aborts`.
-        aborted = [txn for txn in decode_aborted_txns(txn_index) if start_offset <= txn.last_offset < end_offset]
+        aborted = [txn for txn in indexed if start_offset <= txn.last_offset < end_offset]
         read_index = batches.encode_read_index(entry.segment_id, aborted)
         entry.segment = batches.describe(partition, entry.segment_id)._replace(
             pack_key=self.object.key,

@@ -492,6 +492,23 @@ async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(tak
     assert await node.read_all(await node.open()) == content
 
 
+async def test_a_lost_write_to_a_transaction_index_is_not_offloaded(take_over: TakeOver) -> None:
+    node = await take_over()
+    owned = await node.open()
+    await node.append(owned, batch(producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True))
+    marker = build_marker(is_abort=True, timestamp=NOW, producer_id=7, producer_epoch=0, coordinator_epoch=0)
+    await node.append(owned, marker, AppendOrigin.COORDINATOR)
+    (path,) = Path(owned.partition.log.path).glob("*.txnindex")  # noqa: ASYNC240
+    path.write_bytes(bytes(path.stat().st_size))
+    node.offloader.request()
+    await wait_until(lambda: node.failures or owned.offloaded_offset)
+    assert [type(failure) for failure in node.failures] == [CorruptRecord]
+    node = await take_over()
+    owned = await node.open()
+    await node.offload_all()
+    assert (await node.read_remote(owned, 0))[1] == [(7, 0)]
+
+
 async def test_inner_ranges_and_buffers_can_replace_segments(take_over: TakeOver) -> None:
     node = await take_over()
     owned = await node.open()
