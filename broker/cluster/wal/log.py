@@ -142,7 +142,7 @@ class WriteAheadLog:
         upload_seconds: The duration of successful uploads.
         inline_bytes: The size of all batches that were committed inline.
         object_bytes: The size of all batches that were committed in objects.
-        failed_upload_count: The number of objects whose entries fell back to inline.
+        failed_upload_count: The number of uploads that failed or were too slow.
     """
 
     def __init__(self, context: ClusterContext, on_offload_due: Callable[[], None]) -> None:
