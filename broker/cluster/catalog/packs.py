@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 from typing import Final, NamedTuple
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.storage.errors import StorageError
+from odradek.storage.errors import CorruptRecord, StorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, OffsetRange, RangeUpload, StoredChunk
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
@@ -114,14 +114,15 @@ def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: Par
 
 @asynccontextmanager
 async def upload_segments(
-    context: ClusterContext, planned: Sequence[PlannedSegment], *, is_parallel: bool = True
+    context: ClusterContext, planned: Sequence[PlannedSegment], *, is_urgent: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[UploadedPacks]:
     """Upload segments in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
         context: Provides the writer, the store and the executors.
         planned: Segments of any partitions. Each can be used only once.
-        is_parallel: Whether to send several packs and parts at a time, which is faster but delays other requests.
+        is_urgent: Is called before each pack. Until it returns True, one request is sent at a time, which is slower
+            but delays other requests less.
 
     Raises:
         RemoteStorageError: An upload failed.
@@ -135,7 +136,7 @@ async def upload_segments(
     with ExitStack() as reservations:
         groups = _group([entry for entry in entries if entry.error is None])
         packs = [_Pack(reservations.enter_context(context.writer.new_object("packs")), group) for group in groups]
-        await _upload_packs(context, packs, is_parallel=is_parallel)
+        await _upload_packs(context, packs, is_urgent)
         yield UploadedPacks(
             [pack.object._replace(size=pack.size) for pack in packs],
             [entry.segment for entry in entries if entry.segment is not None and entry.source.batches.is_valid()],
@@ -242,8 +243,12 @@ class _Pack:
         data_position, (start_offset, end_offset) = self.size, batches.offsets
         batches.open()
         yield from iter(batches.read, b"")
+        indexed = decode_aborted_txns(txn_index)
+        # The index has no checksum and is never synced, so a failed write shows only as zeros.
+        if any(txn.last_offset == txn.last_stable_offset == 0 for txn in indexed):
+            raise CorruptRecord(f"the transaction index of {partition} at offset {start_offset} is damaged")
         # A later marker may never be committed. If it is, the segment that has it lists it in `spanning_aborts`.
-        aborted = [txn for txn in decode_aborted_txns(txn_index) if start_offset <= txn.last_offset < end_offset]
+        aborted = [txn for txn in indexed if start_offset <= txn.last_offset < end_offset]
         read_index = batches.encode_read_index(entry.segment_id, aborted)
         entry.segment = batches.describe(partition, entry.segment_id)._replace(
             pack_key=self.object.key,
@@ -255,22 +260,22 @@ class _Pack:
         yield read_index
 
 
-async def _upload_packs(context: ClusterContext, packs: Sequence[_Pack], *, is_parallel: bool) -> None:
+async def _upload_packs(context: ClusterContext, packs: Sequence[_Pack], is_urgent: Callable[[], bool]) -> None:
     """Upload packs. After a failure, start no more, and raise it when the running uploads have ended."""
     remaining, tasks = deque(packs), TaskOwner("packs")
     errors: list[StorageError] = []
+    while remaining and not is_urgent():
+        await remaining.popleft().upload(context, is_parallel=False)
 
     async def work() -> None:
         try:
             while remaining and not errors:
-                await remaining.popleft().upload(context, is_parallel=is_parallel)
+                await remaining.popleft().upload(context, is_parallel=True)
         except StorageError as error:
             errors.append(error)
 
     try:
-        await asyncio.gather(
-            *[tasks.spawn("upload", work()) for _ in packs[: MAX_CONCURRENT_PACKS if is_parallel else 1]]
-        )
+        await asyncio.gather(*[tasks.spawn("upload", work()) for _ in range(min(len(remaining), MAX_CONCURRENT_PACKS))])
     finally:
         await tasks.close()
     if errors:

@@ -142,7 +142,7 @@ class WriteAheadLog:
         upload_seconds: The duration of successful uploads.
         inline_bytes: The size of all batches that were committed inline.
         object_bytes: The size of all batches that were committed in objects.
-        failed_upload_count: The number of objects whose entries fell back to inline.
+        failed_upload_count: The number of uploads that failed or were too slow.
     """
 
     def __init__(self, context: ClusterContext, on_offload_due: Callable[[], None]) -> None:
@@ -172,6 +172,11 @@ class WriteAheadLog:
     def pending_commit_s(self) -> float:
         """The age of the commit in flight, including its retries, or 0 if there is none."""
         return 0.0 if self._commit_started_s is None else self._loop.time() - self._commit_started_s
+
+    @property
+    def is_half_full(self) -> bool:
+        """See `OffloadableWal`."""
+        return self.capacity.is_half_full
 
     def start(self) -> None:
         """Start committing. The writer must be registered."""

@@ -373,6 +373,35 @@ async def test_only_offloads_that_fall_behind_upload_in_parallel(
     assert stored_counts == ([0, 0, 0] if is_parallel else [0, 1, 2])
 
 
+@pytest.mark.parametrize("reason", ["move", "disk space", "WAL size"])
+async def test_an_offload_continues_in_parallel_once_it_is_urgent(
+    take_over: TakeOver, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    monkeypatch.setattr(offloader, "MIN_IDLE_S", 0)
+    monkeypatch.setattr(packs, "LARGE_SEGMENT_BYTES", 1)
+    node = await take_over()
+    stored_counts: list[int] = []
+    moves: list[asyncio.Task[None]] = []
+
+    async def become_urgent() -> None:
+        stored_counts.append(node.store.put_count)
+        if len(stored_counts) > 1:
+            return
+        if reason == "move":
+            moves.append(asyncio.create_task(node.offloader.offload(node.context.owned.values())))
+        elif reason == "disk space":
+            node.offloader.free_space()
+        else:
+            monkeypatch.setattr(type(node.wal.capacity), "max_bytes", 2 * node.wal.capacity.size_bytes)
+
+    node.store.before_put = become_urgent
+    for topic in "abc":
+        await node.append(await node.open(topic), batch())
+    await node.offload_all()
+    await asyncio.gather(*moves)
+    assert stored_counts == [0, 1, 1]
+
+
 async def test_wal_is_kept_while_the_store_is_down(take_over: TakeOver) -> None:
     async def fail() -> None:
         raise RemoteStorageError("down")
@@ -461,6 +490,23 @@ async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(tak
     assert isinstance(node.failures[0], CorruptRecord)
     node = await take_over()
     assert await node.read_all(await node.open()) == content
+
+
+async def test_a_lost_write_to_a_transaction_index_is_not_offloaded(take_over: TakeOver) -> None:
+    node = await take_over()
+    owned = await node.open()
+    await node.append(owned, batch(producer_id=7, producer_epoch=0, base_sequence=0, is_transactional=True))
+    marker = build_marker(is_abort=True, timestamp=NOW, producer_id=7, producer_epoch=0, coordinator_epoch=0)
+    await node.append(owned, marker, AppendOrigin.COORDINATOR)
+    (path,) = Path(owned.partition.log.path).glob("*.txnindex")  # noqa: ASYNC240
+    path.write_bytes(bytes(path.stat().st_size))
+    node.offloader.request()
+    await wait_until(lambda: node.failures or owned.offloaded_offset)
+    assert [type(failure) for failure in node.failures] == [CorruptRecord]
+    node = await take_over()
+    owned = await node.open()
+    await node.offload_all()
+    assert (await node.read_remote(owned, 0))[1] == [(7, 0)]
 
 
 async def test_inner_ranges_and_buffers_can_replace_segments(take_over: TakeOver) -> None:
