@@ -56,7 +56,7 @@ CONTENDED_TIMEOUT_FRACTION: Final = 0.1
 MAX_PIPELINED_REQUESTS: Final = 1024
 """librdkafka sends one partition per request, so hundreds of requests arrive during an upload to the object store."""
 GUARANTEED_PIPELINED_REQUESTS: Final = 64
-"""Each further one counts PIPELINED_REQUEST_BYTES as buffered, and is processed only if that memory is plentiful."""
+"""Each further one counts PIPELINED_REQUEST_BYTES towards its tenant's share of the request memory."""
 PIPELINED_REQUEST_BYTES: Final = 3 * 1024
 MAX_PIPELINED_BYTES: Final = 16 * 1024 * 1024
 """Limit on the total size of a connection's pending requests and of the responses that wait behind them."""
@@ -498,7 +498,7 @@ class Connection:
         excess = len(self.pending) - GUARANTEED_PIPELINED_REQUESTS
         size = excess * PIPELINED_REQUEST_BYTES if excess > 0 else 0
         if size != self._pipeline_memory_bytes:
-            self._resources.request_memory.add_buffered(size - self._pipeline_memory_bytes, self.context.tenant)
+            self._resources.request_memory.add_pipelined(size - self._pipeline_memory_bytes, self.context.tenant)
             self._pipeline_memory_bytes = size
 
     def on_frame_reserved(self, size: int) -> None:
@@ -589,7 +589,10 @@ class Connection:
             and end - start >= _API_KEY_BYTES
             and buffer[start] << 8 | buffer[start + 1] == pending[0].context.api_key
             and len(pending) < MAX_PIPELINED_REQUESTS
-            and (len(pending) < GUARANTEED_PIPELINED_REQUESTS or self._resources.request_memory.is_plentiful())
+            and (
+                len(pending) < GUARANTEED_PIPELINED_REQUESTS
+                or self._resources.request_memory.can_extend_pipeline(self.context.tenant)
+            )
             and self._pending_bytes < MAX_PIPELINED_BYTES
         ):
             return False

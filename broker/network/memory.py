@@ -3,7 +3,7 @@
 `queued.max.request.bytes` has three independent pools, so that one kind of request cannot block another:
 
 - A quarter is for the connections' receive buffers. When it is used up, connections read only a little at a time.
-  Long pipelines of Produce requests may use half of it.
+  Long pipelines of Produce requests may use half of it, which is divided among the tenants.
 - A quarter is for large frames of up to POOLED_BUFFER_BYTES, which include the requests of ordinary producers.
 - Half is for frames above that size.
 
@@ -145,6 +145,7 @@ class RequestMemory:
         self._max_buffered_bytes = limit.maximum // 4
         self._buffered_bytes = 0
         self.is_buffering_restricted = False
+        self._pipelines = ResourceLimit("", self._max_buffered_bytes // 2, limit.shares)
         self._ordinary = _FramePool(ResourceLimit("", max(1, limit.maximum // 4), limit.shares))
         self._oversized = _FramePool(ResourceLimit("", max(1, limit.maximum // 2), limit.shares))
         self._reserved: dict[MemoryUser, _Frame] = {}
@@ -158,9 +159,14 @@ class RequestMemory:
         self._limit.add(delta_bytes, tenant)
         self.is_buffering_restricted = self._buffered_bytes > self._max_buffered_bytes
 
-    def is_plentiful(self) -> bool:
-        """Return whether half of the receive buffers' pool is free, so that an optional use cannot restrict others."""
-        return self._buffered_bytes < self._max_buffered_bytes // 2
+    def add_pipelined(self, delta_bytes: int, tenant: str) -> None:
+        """Record a change in the size of a long pipeline."""
+        self._pipelines.add(delta_bytes, tenant)
+        self.add_buffered(delta_bytes, tenant)
+
+    def can_extend_pipeline(self, tenant: str) -> bool:
+        """Return whether a tenant's long pipelines may grow."""
+        return not self.is_buffering_restricted and self._pipelines.available(tenant) > 0
 
     def try_add_buffered(self, delta_bytes: int, tenant: str) -> bool:
         """Like `add_buffered`, but record a hit and return False if growth would exceed the tenant's share."""

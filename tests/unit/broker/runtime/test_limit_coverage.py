@@ -27,6 +27,7 @@ OUTSIDE_THE_TABLE = {
     "api/dispatcher.py:listings": "one queue per API, which serves the tenants in turn; the route floods fill them",
     "network/memory.py:_ordinary": "a part of queued.max.request.bytes, which reports the usage and hits",
     "network/memory.py:_oversized": "a part of queued.max.request.bytes, which reports the usage and hits",
+    "network/memory.py:_pipelines": "a part of queued.max.request.bytes; a tenant above its share keeps 64 requests",
     "network/prefetch.py:lambda": THREADS,
     "api/fetch/list_offsets.py:_search_slots": THREADS,
     "network/tls_transport.py:first_steps": THREADS,

@@ -21,7 +21,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import DEFAULT_SHARE_PERCENT, ResourceLimit
 from tests.support.clocks import NOW_MS, advance_loop_time
 from tests.support.log_dir_moves import LogDirMoveHarness
 from tests.support.partition_host import NODE_ID, OTHER_ID
@@ -97,8 +97,8 @@ async def test_long_pipelines_share_a_part_of_the_request_memory(server, partiti
     first, second = server.connect(), server.connect()
     await first.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
     await second.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
-    assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + 100
-    assert not server.resources.request_memory.is_buffering_restricted
+    assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + DEFAULT_SHARE_PERCENT
+    assert server.resources.request_memory.can_extend_pipeline("another tenant")
     if is_reset:
         first.connection.close()
     await finish_flushes(server, second)
