@@ -3,7 +3,7 @@
 import dataclasses
 
 from tests.bench.harness.brokers import BASELINE, KAFKA
-from tests.bench.kafka import traffic
+from tests.bench.kafka import apis, traffic
 from tests.bench.kafka.results import CPU_KEY_SUFFIX
 
 
@@ -91,6 +91,14 @@ GOALS = Section(
         _lower_is_better("start", "startup with an empty log directory", "s", 1 / 5, 1 / 10),
         _lower_is_better("partitions-5k-start", "5,000 partitions: clean restart", "s", 1.0, 0.5),
         _lower_is_better("partitions-5k-memory-started", "5,000 partitions: RSS after restart", "MB", 1.0, 0.5),
+    ),
+)
+
+APIS = Section(
+    f"Other requests, {apis.CONNECTIONS} connections",
+    (
+        *(_higher_is_better(name, item.title, item.unit, 1.0, 1.5) for name, item in apis.WORKLOADS.items()),
+        _lower_is_better("api-offset-commit" + CPU_KEY_SUFFIX, "broker CPU, OffsetCommit", "µs", 0.9, 0.5),
     ),
 )
 
@@ -185,4 +193,4 @@ TUNED = Section(
     ),
 )
 
-SECTIONS = (TRAFFIC, GOALS, BASELINE_GOALS, PRODUCE, CONSUME, STATE, DISK, TUNED)
+SECTIONS = (TRAFFIC, GOALS, APIS, BASELINE_GOALS, PRODUCE, CONSUME, STATE, DISK, TUNED)

@@ -8,7 +8,18 @@ from collections.abc import Callable, Mapping
 
 from tests.bench.harness.brokers import IMMEDIATE_DELETION
 from tests.bench.harness.logs import CLEANER_PROPERTIES
-from tests.bench.kafka import compaction, consume, offsets, partitions, produce, restarts, small_requests, tail, traffic
+from tests.bench.kafka import (
+    apis,
+    compaction,
+    consume,
+    offsets,
+    partitions,
+    produce,
+    restarts,
+    small_requests,
+    tail,
+    traffic,
+)
 from tests.bench.kafka.session import Session
 
 Workload = Callable[[Session, str], None]
@@ -42,6 +53,7 @@ def _warm_up_cleaner(session: Session, selected: list[str]) -> None:
 
 PAIRED_SESSION_TYPES = {
     "traffic": PairedSessionType(dict.fromkeys(traffic.WORKLOADS, traffic.run), IMMEDIATE_DELETION, traffic.warm_up),
+    "apis": PairedSessionType(dict.fromkeys(apis.WORKLOADS, apis.run), {}, apis.warm_up),
     "maintenance": PairedSessionType(
         {
             "varied-compaction": compaction.run_varied,

@@ -54,9 +54,10 @@ func main() {
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
 		"share": share, "share-raw": shareRaw,
+		"requests": requests,
 	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("usage: loadgen produce|consume|reread|replay|fetch|probe|connect|fill|verify|catch-up|relay|paced|share|share-raw [-help]")
+		log.Fatal("usage: loadgen produce|consume|reread|replay|fetch|probe|connect|fill|verify|catch-up|relay|paced|share|share-raw|requests [-help]")
 	}
 	check(flag.CommandLine.Parse(os.Args[2:]))
 	debug.SetGCPercent(300) // leaves more CPU time to the broker

@@ -1,0 +1,73 @@
+"""The steady-state requests other than Produce and Fetch. Each connection has one request in flight."""
+
+import contextlib
+import dataclasses
+from collections.abc import Iterable
+
+from tests.bench.harness import generators, saturation
+from tests.bench.harness.brokers import KAFKA
+from tests.bench.kafka.session import Session
+
+CONNECTIONS = 64
+MEASURE_S = 1.5
+LEAD_IN_S = 0.3
+KAFKA_WARM_UP_S = 8.0
+"""For each workload. The JIT compiler shares two cores with the load, and needs far more than the first calls."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Workload:
+    """A workload of the load generator's `requests` mode, with the number of partitions in each request or response."""
+
+    title: str
+    partitions: int = 1
+    unit: str = "requests/s"
+
+
+WORKLOADS = {
+    "api-offset-commit": Workload("OffsetCommit, 1 partition"),
+    "api-offset-fetch": Workload("OffsetFetch, 1 partition"),
+    "api-heartbeat": Workload("Heartbeat"),
+    "api-consumer-heartbeat": Workload("ConsumerGroupHeartbeat"),
+    "api-metadata": Workload("Metadata, 1 topic with 12 partitions", 12),
+    "api-list-offsets": Workload("ListOffsets, end offset of 1 partition"),
+    "api-init-producer-id": Workload("InitProducerId with a transactional ID"),
+    "api-transaction-v1": Workload(
+        "AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn", unit="transactions/s"
+    ),
+    "api-transaction-v2": Workload("TxnOffsetCommit and EndTxn (transaction version 2)", unit="transactions/s"),
+}
+
+
+def warm_up(session: Session, names: Iterable[str]) -> None:
+    """Create the internal topics, and let Kafka's JIT compiler process the given workloads."""
+    for name in names:
+        with _start(session, name) as generator:
+            generator.call((KAFKA_WARM_UP_S if session.side == KAFKA else LEAD_IN_S) * min(session.bench.scale, 1.0))
+
+
+def run(session: Session, name: str) -> None:
+    """Measure one workload. Requests that are repeated after a retriable error count once."""
+    with _start(session, name) as generator:
+        generator.call(LEAD_IN_S)
+        meter = saturation.UsageMeter(session.broker, [generator.pid])
+        report = generator.call(MEASURE_S * session.bench.scale)
+        usage, cpu = meter.read()
+    session.add_sample(name, report["steps"] / report["seconds"])
+    session.add_cpu_sample(name, cpu.total_s - cpu.jit_s, report["steps"])
+    for key, value in {"retries": report["retries"], **dataclasses.asdict(usage)}.items():
+        session.add_sample(f"{name}.{key}", value)
+
+
+def _start(session: Session, name: str) -> contextlib.AbstractContextManager[generators.Generator]:
+    partitions = WORKLOADS[name].partitions
+    if name not in session.client.topic_names():
+        session.client.create_topic(name, partitions)
+    return generators.start(
+        [generators.LOADGEN, "requests"],
+        broker=session.broker.bootstrap,
+        topic=name,
+        api=name.removeprefix("api-"),
+        clients=CONNECTIONS,
+        partitions=partitions,
+    )
