@@ -11,8 +11,8 @@ from tests.bench.kafka.session import Session
 CONNECTIONS = 64
 MEASURE_S = 1.5
 LEAD_IN_S = 0.3
-KAFKA_WARM_UP_S = 8.0
-"""For each workload. The JIT compiler shares two cores with the load, and needs far more than the first calls."""
+WARM_UP_S = 2.0
+MAX_WARM_UP_RUNS = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,10 +40,19 @@ WORKLOADS = {
 
 
 def warm_up(session: Session, names: Iterable[str]) -> None:
-    """Create the internal topics, and let Kafka's JIT compiler process the given workloads."""
-    for name in names:
-        with _start(session, name) as generator:
-            generator.call((KAFKA_WARM_UP_S if session.side == KAFKA else LEAD_IN_S) * min(session.bench.scale, 1.0))
+    """Run the workloads in turn, each until a run leaves Kafka's JIT compiler nearly idle."""
+    cold = list(names)
+    for _ in range(MAX_WARM_UP_RUNS):
+        cold = [name for name in cold if not _try_warm_up(session, name)]
+
+
+def _try_warm_up(session: Session, name: str) -> bool:
+    with _start(session, name) as generator:
+        meter = saturation.UsageMeter(session.broker, [generator.pid])
+        generator.call((WARM_UP_S if session.side == KAFKA else LEAD_IN_S) * min(session.bench.scale, 1.0))
+        usage, _ = meter.read()
+    saturation.wait_until_idle(session.broker)  # under load, the compiler gets only a fraction of a core
+    return usage.jit_cores <= saturation.MAX_JIT_CORES
 
 
 def run(session: Session, name: str) -> None:

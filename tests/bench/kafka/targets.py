@@ -6,12 +6,19 @@ from collections.abc import Iterable, Mapping
 
 from tests.bench.harness import saturation
 from tests.bench.harness.brokers import KAFKA, ODRADEK, SIDES
-from tests.bench.kafka import traffic
+from tests.bench.kafka import apis, traffic
 from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.rows import CPU_WITHOUT_JIT, SECTIONS, TRAFFIC_METRICS, Row
 
 REAL_CLIENTS = [name for name, workload in traffic.WORKLOADS.items() if not workload.is_replay]
-_SINGLE_ROWS = ("varied-compaction", "many-keys-compaction", "offsets-load", "bare-produce-2", "bare-produce-3")
+_SINGLE_ROWS = (
+    "api-offset-commit.cpu",
+    "varied-compaction",
+    "many-keys-compaction",
+    "offsets-load",
+    "bare-produce-2",
+    "bare-produce-3",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,6 +92,6 @@ def evaluate(results: Results) -> list[Outcome]:
         outcomes.append(Outcome(row, {row.key: geometric_mean(results, included)}))
     rows = {row.key: row for section in SECTIONS for row in section.rows}
     flush = Row("franz-flush", "flush.messages=1, five requests in flight", "", target=2.0, stretch_target=4.0)
-    for row in (flush, *(rows[key] for key in _SINGLE_ROWS)):
+    for row in (flush, *(rows[key] for key in (*apis.WORKLOADS, *_SINGLE_ROWS))):
         outcomes.append(Outcome(row, {row.key: ratio(results, row.key, compared_with=row.compared_with)}))
     return outcomes

@@ -16,11 +16,11 @@ import (
 
 const (
 	sessionTimeoutMs = 60_000
-	retryBackoff     = time.Millisecond
+	retryBackoff     = 20 * time.Millisecond // as in the Java client after CONCURRENT_TRANSACTIONS
 	retryTimeout     = time.Minute
 	// A client takes turns between several transactional IDs, so that it rarely waits for the markers of its previous
 	// transaction, which Kafka writes after the EndTxn response.
-	idsPerClient = 4
+	idsPerClient = 8
 )
 
 var (
