@@ -41,7 +41,7 @@ from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.security.acl import CLUSTER_CREATE, CLUSTER_DESCRIBE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import BrokerConfig, ListenerConfig
-from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.codec.lazy import ConstantArray, lazy_map
 from odradek.protocol.codec.serde import encode_incrementally
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_cluster import (
@@ -143,14 +143,18 @@ class TopicMetadataCache:
         def build(index: int) -> MetadataResponsePartition:
             return self._build_partition(image, index, topic.partitions[index], live_broker_ids)
 
+        if len(indexes) > MAX_EAGER_PARTITIONS:
+            partitions = lazy_map(cache(build), indexes)
+        else:
+            partitions = list(map(build, indexes))
+            if not any(partition.error_code for partition in partitions):  # the encoder counts errors for the metrics
+                partitions = ConstantArray(partitions)
         return MetadataResponseTopic(
             error_code=ErrorCode.NONE,
             name=topic.name,
             topic_id=topic.topic_id,
             is_internal=topic.name in INTERNAL_TOPICS,
-            partitions=lazy_map(cache(build), indexes)
-            if len(indexes) > MAX_EAGER_PARTITIONS
-            else list(map(build, indexes)),
+            partitions=partitions,
         )
 
     def _build_partition(
@@ -345,20 +349,17 @@ class MetadataApi:
             if not (t.name in image.topics_by_name if t.topic_id == ZERO_UUID else t.topic_id in image.topics_by_id)
         ]:
             await self._refresh_if_describable(unknown, context)
-        if not requested_topics:
-            topics = []
-        elif version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and any(
-            t.name is None or t.topic_id != ZERO_UUID for t in requested_topics
+        topic_ids = [t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID]
+        if version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and (
+            topic_ids or any(t.name is None for t in requested_topics)
         ):
             topics = lazy_map(_build_invalid_request_entry, requested_topics)
-        elif any(topic.topic_id != ZERO_UUID for topic in requested_topics):
-            topics = self._describe_topics_by_id(
-                (t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID), request, context
-            )
+        elif topic_ids:
+            topics = self._describe_topics_by_id(topic_ids, request, context)
         else:
-            names = list(dict.fromkeys(topic.name or "" for topic in requested_topics))
+            names = {topic.name or "": None for topic in requested_topics}
             uncreatable: Collection[str] = ()
-            if request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
+            if unknown and request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
                 uncreatable = await self._auto_create_topics(names, context)
             topics = self._describe_topics_by_name(names, uncreatable, request, context)
         return self._build_response(topics, request, context)

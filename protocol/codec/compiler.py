@@ -22,6 +22,7 @@ from typing import Any
 
 from construct import Bytes, FormatField
 
+from odradek.protocol.codec.lazy import ConstantArray
 from odradek.protocol.codec.primitives import (
     MAX_ARRAY_LENGTH,
     MAX_STRING_BYTES,
@@ -384,6 +385,7 @@ class _EncoderGenerator(_SourceGenerator):
     def __init__(self, *, is_incremental: bool) -> None:
         super().__init__(
             BYTES_LIKE=BYTES_LIKE,
+            ConstantArray=ConstantArray,
             pack=pack,
             encode_compact_length=encode_compact_length,
             encode_compact_string_length=encode_compact_string_length,
@@ -504,11 +506,24 @@ class _EncoderGenerator(_SourceGenerator):
             if format_code is not None and len(format_code) == 1:
                 self.emit(f"out += pack(f'>{{{length}}}{format_code}', *{items})")
                 return
-            item = self.new_name("item")
-            with self.block(f"for {item} in {items}:"):
-                self.write(subcon.element, item)
-                if self._is_incremental:
-                    self.emit("yield")
+            if not self._is_incremental:
+                self._write_elements(subcon.element, items)
+                return
+            encoder, start = self.new_name("encoder", object()), self.new_name("start")
+            with self.block(f"if type({items}) is ConstantArray and {items}.encoder is {encoder}:"):
+                self.emit(f"out += {items}.encoded")
+            with self.block("else:"):
+                self.emit(f"{start} = len(out)")
+                self._write_elements(subcon.element, items)
+                with self.block(f"if type({items}) is ConstantArray:"):
+                    self.emit(f"{items}.encoder, {items}.encoded = {encoder}, bytes(out[{start}:])")
+
+    def _write_elements(self, element: Any, items: str) -> None:
+        item = self.new_name("item")
+        with self.block(f"for {item} in {items}:"):
+            self.write(element, item)
+            if self._is_incremental:
+                self.emit("yield")
 
     def _write_nullable_struct(self, subcon: NullableStruct, value: str) -> None:
         struct = self.new_name("o")
@@ -611,6 +626,7 @@ def compile_encoder(struct: MessageStruct, *, is_incremental: bool = False) -> A
 
     An incremental encoder is a generator `encode(message, out, codes, samples)` that yields after each array element
     other than a number. It counts error codes in `codes`, adds errors to `samples`, and does not support Blobs.
+    It stores the encoding of a ConstantArray in that array, and copies it in one step the next time.
     """
     generator = _EncoderGenerator(is_incremental=is_incremental)
     generator.write(struct, "message")

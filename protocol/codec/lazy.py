@@ -1,6 +1,7 @@
-"""Response arrays whose elements are built while they are encoded."""
+"""Response arrays whose elements are built while they are encoded, or are encoded only once."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import starmap
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
@@ -8,6 +9,17 @@ U = TypeVar("U")
 R = TypeVar("R")
 
 MAX_EAGER_ELEMENTS = 8
+
+
+class ConstantArray(list[T]):
+    """An array of structs that never change and have no error codes. It keeps the result of its latest encoder."""
+
+    __slots__ = ("encoded", "encoder")
+
+    def __init__(self, items: Iterable[T]) -> None:
+        super().__init__(items)
+        self.encoder: object = None
+        self.encoded = b""
 
 
 class _LazyArray:
@@ -40,7 +52,7 @@ def lazy_map(build: Callable[[T], R], items: Collection[T]) -> list[R]:
     Returns:
         An object that supports only `len` and iteration. It is declared as a list because message fields are.
     """
-    return cast("list[R]", lazy_collection(build, items))
+    return list(map(build, items)) if len(items) <= MAX_EAGER_ELEMENTS else cast("list[R]", _LazyArray(build, items))
 
 
 def lazy_collection(build: Callable[[T], R], items: Collection[T]) -> Collection[R]:
@@ -50,4 +62,6 @@ def lazy_collection(build: Callable[[T], R], items: Collection[T]) -> Collection
 
 def lazy_starmap(build: Callable[[T, U], R], pairs: Collection[tuple[T, U]]) -> list[R]:
     """Like `lazy_map`, but pass each pair as two arguments."""
+    if len(pairs) <= MAX_EAGER_ELEMENTS:
+        return list(starmap(build, pairs))
     return lazy_map(lambda pair: build(*pair), pairs)

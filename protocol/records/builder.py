@@ -111,25 +111,29 @@ def build_key_value_batch(
     records: Sequence[tuple[bytes | None, bytes | None, bytes | None]],
     *,
     timestamp: int,
+    base_offset: int = 0,
     leader_epoch: int = NO_LEADER_EPOCH,
     producer_id: int = NO_PRODUCER_ID,
     producer_epoch: int = NO_PRODUCER_EPOCH,
     base_sequence: int = NO_SEQUENCE,
     is_transactional: bool = False,
+    is_control: bool = False,
 ) -> bytearray:
     """Build an uncompressed batch with one timestamp, several times faster than build_batch.
 
     Args:
         records: One or more 3-tuples of a key, a value and the encoded headers with their count. Each may be None.
         timestamp: Epoch milliseconds for all records.
+        base_offset: Offset of the first record.
         leader_epoch: Partition leader epoch, or -1.
         producer_id: Producer ID, or -1.
         producer_epoch: Producer epoch, or -1.
         base_sequence: Sequence number of the first record, or -1.
         is_transactional: Whether the batch is part of a transaction.
+        is_control: Whether the records are control records.
 
     Returns:
-        A writable batch with base offset 0.
+        A writable batch.
     """
     assert records, "a batch holds at least one record"
     parts = [_HEADER_PLACEHOLDER]
@@ -166,7 +170,7 @@ def build_key_value_batch(
                 headers,
             )
     batch = bytearray().join(parts)
-    attributes = TRANSACTIONAL_BIT if is_transactional else 0
+    attributes = (TRANSACTIONAL_BIT if is_transactional else 0) | (CONTROL_BIT if is_control else 0)
     header_fields = (
         attributes,
         len(records) - 1,
@@ -177,7 +181,7 @@ def build_key_value_batch(
         base_sequence,
         len(records),
     )
-    HEADER.pack_into(batch, 0, 0, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
+    HEADER.pack_into(batch, 0, base_offset, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
     _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
     return batch
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
-from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.builder import build_key_value_batch
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.record import iter_records
 
@@ -154,8 +154,8 @@ def build_marker(
         A writable batch, so that the log can assign its offset and epoch in place.
     """
     record_type = ControlRecordType.ABORT if is_abort else ControlRecordType.COMMIT
-    return build_batch(
-        [(encode_control_key(record_type), _MARKER_VALUE.pack(_MARKER_VERSION, coordinator_epoch))],
+    return build_key_value_batch(
+        [(encode_control_key(record_type), _MARKER_VALUE.pack(_MARKER_VERSION, coordinator_epoch), None)],
         base_offset=base_offset,
         timestamp=timestamp,
         leader_epoch=leader_epoch,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES, ErrorSamples
+from odradek.protocol.codec.lazy import ConstantArray
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.codec.serde import encode_bytes, encode_incrementally
 from odradek.protocol.messages import RESPONSES
@@ -62,3 +63,18 @@ def test_samples_name_topic_and_group_and_are_bounded() -> None:
     samples: ErrorSamples = {}
     list(encode_incrementally(OffsetFetchResponse(groups=groups), 8, bytearray(), {}, samples))
     assert list(samples) == [(30, "", "a"), *((3, f"t{index}", "b") for index in range(MAX_ERROR_SAMPLES - 1))]
+
+
+def test_constant_array_is_encoded_once_per_version() -> None:
+    partitions = [MetadataResponsePartition(partition_index=index, replica_nodes=[1]) for index in range(5)]
+    plain, constant = (
+        MetadataResponse(topics=[MetadataResponseTopic(name="t", partitions=array)])
+        for array in (partitions, ConstantArray(partitions))
+    )
+    saved_steps = []
+    for version in (12, 12, 4, 4, 12):
+        expected, out = bytearray(b"header"), bytearray(b"header")
+        plain_steps = list(encode_incrementally(plain, version, expected, {}))
+        saved_steps.append(len(plain_steps) - len(list(encode_incrementally(constant, version, out, {}))))
+        assert out == expected
+    assert saved_steps == [0, 5, 0, 5, 0]

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.broker.api.metadata import MAX_CACHED_RESPONSES, MetadataApi
+from odradek.broker.api.metadata import MAX_CACHED_RESPONSES, MetadataApi, TopicMetadataCache
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
 from odradek.broker.network.route import EncodedResponse, RequestContext
@@ -14,7 +14,8 @@ from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime import slicing
 from odradek.config.views import BrokerConfig, ListenerConfig
-from odradek.protocol.codec.serde import decode
+from odradek.protocol.codec.serde import decode, encode_incrementally
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
 from odradek.protocol.messages.describe_topic_partitions import (
     DescribeTopicPartitionsRequest,
@@ -306,3 +307,12 @@ async def test_concurrent_requests_for_all_topics_share_one_encoding(
     first, *others = await asyncio.gather(*requests)
     assert all(response is first for response in others)
     assert len(decode(MetadataResponse, 12, first.body).topics) == 3
+
+
+async def test_errors_of_a_cached_topic_are_counted_in_every_response(controller: Controller) -> None:
+    image = replace(controller.image, brokers={})
+    response = MetadataResponse(topics=[TopicMetadataCache().get(image, image.topics_by_name["a"])])
+    counts: dict[int, int] = {}
+    for _ in range(2):
+        list(encode_incrementally(response, 12, bytearray(), counts))
+    assert counts == {ErrorCode.LEADER_NOT_AVAILABLE: 6}
