@@ -134,6 +134,7 @@ class _RouteEntry:
     __slots__ = (
         "_broker_stats",
         "_codec",
+        "_request_type",
         "api_key",
         "has_group_id",
         "listing_slots",
@@ -154,6 +155,7 @@ class _RouteEntry:
         self.response_limit = stats.limits.response_size
         self.has_group_id = route.has_group_id
         self._codec = route.codec
+        self._request_type: Any = None
         self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
@@ -164,7 +166,9 @@ class _RouteEntry:
         """Decode a request body. Message classes are imported on first use, to keep startup fast."""
         if self._codec is not None:
             return self._codec.decode(frame, position, version, max_elements)
-        return decode(REQUESTS[self.route.api_key], version, frame, position, max_elements)
+        if self._request_type is None:
+            self._request_type = REQUESTS[self.route.api_key]
+        return decode(self._request_type, version, frame, position, max_elements)
 
     def respond(self, response: Any, context: RequestContext, is_large: bool) -> list[Any] | _ResponseEncoder:
         """Apply quotas to a handler's result and count its errors. Return its buffers, or an unfinished encoder."""

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import os.path
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -35,7 +34,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout_at
@@ -123,18 +122,22 @@ class ListOffsetsApi:
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
-        allowed = [
-            t async for t in sliced(request.topics) if context.is_authorized(TOPIC_DESCRIBE, t.name, audit=False)
-        ]
-        occurrences = Counter(
-            await collect((topic.name, entry.partition_index) for topic in allowed for entry in topic.partitions)
-        )
+        time_slice = TimeSlice()
+        occurrences: dict[tuple[str, int], int] = {}  # of the partitions that the client may describe
+        for topic in request.topics:
+            for entry in topic.partitions if context.is_authorized(TOPIC_DESCRIBE, topic.name, audit=False) else ():
+                key = topic.name, entry.partition_index
+                occurrences[key] = occurrences.get(key, 0) + 1
+                if time_slice.step():
+                    await asyncio.sleep(0)
+            if time_slice.step():
+                await asyncio.sleep(0)
         timeout_ms, reader = request.timeout_ms, self._remote_reader
         if timeout_ms <= 0:
             timeout_ms = DEFAULT_TIMEOUT_MS if reader is None else reader.config().list_offsets_timeout_ms
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         await self._partitions.hosting.wait_until_open(occurrences, timeout_ms)
-        topics, time_slice = [], TimeSlice()
+        topics = []
         remote_lookups: list[Callable[[], Awaitable[None]]] = []
 
         async def look_up(name: str, entry: ListOffsetsPartition, response: ListOffsetsPartitionResponse) -> None:
@@ -145,16 +148,16 @@ class ListOffsetsApi:
             except Exception as failure:
                 response.error_code = self._handle_error(failure, context)
 
-        async for topic in sliced(request.topics, time_slice):
+        for topic in request.topics:
             partition_responses = []
             is_authorized = context.is_authorized(TOPIC_DESCRIBE, topic.name)
-            async for entry in sliced(topic.partitions, time_slice):
+            for entry in topic.partitions:
                 partition_response = ListOffsetsPartitionResponse(
                     partition_index=entry.partition_index, timestamp=-1, offset=-1, leader_epoch=-1
                 )
                 if not is_authorized:
                     partition_response.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-                elif occurrences[topic.name, entry.partition_index] > 1:
+                elif occurrences.get((topic.name, entry.partition_index), 0) > 1:
                     partition_response.error_code = ErrorCode.INVALID_REQUEST
                 elif (
                     entry.timestamp < 0
@@ -166,7 +169,11 @@ class ListOffsetsApi:
                 else:
                     await look_up(topic.name, entry, partition_response)
                 partition_responses.append(partition_response)
+                if time_slice.step():
+                    await asyncio.sleep(0)
             topics.append(ListOffsetsTopicResponse(name=topic.name, partitions=partition_responses))
+            if time_slice.step():
+                await asyncio.sleep(0)
         if remote_lookups:
             await _run_concurrently(remote_lookups)
         return ListOffsetsResponse(topics=topics)

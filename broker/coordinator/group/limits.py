@@ -175,7 +175,8 @@ def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> in
 
 def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics: Collection[str] = ()) -> int:
     size = sum(map(getsizeof, filter(None, texts))) + topic_names_bytes(topics)
-    size += sum(ENTRY_BYTES + getsizeof(name) + len(metadata) for name, metadata in protocols)
+    for name, metadata in protocols:
+        size += ENTRY_BYTES + getsizeof(name) + len(metadata)
     return MEMBER_BYTES + max(size, MIN_METADATA_BYTES)
 
 

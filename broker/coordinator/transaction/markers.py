@@ -13,11 +13,13 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.slicing import gather_sliced
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.types import TopicPartition
@@ -124,12 +126,15 @@ class TransactionMarkerSender:
             False if it was cancelled before all markers were written.
         """
         partitions = list(transaction.partitions)
-        if len(partitions) <= MARKERS_PER_YIELD:
-            partitions.sort()
-        if len(partitions) == 1:
-            return await self._write_with_retries(
-                partitions[0], transactional_id, transaction, coordinator_epoch, is_cancelled
-            )
+        write = partial(
+            self._write_with_retries,
+            transactional_id=transactional_id,
+            transaction=transaction,
+            coordinator_epoch=coordinator_epoch,
+            is_cancelled=is_cancelled,
+        )
+        if len(partitions) <= MARKERS_PER_YIELD:  # a marker that does not have to wait needs no task
+            return all(await gather_sliced(map(write, sorted(partitions))))
         chunks: deque[asyncio.Future[list[bool]]] = deque()
         try:
             for start in range(0, len(partitions), MARKERS_PER_YIELD):
@@ -137,11 +142,7 @@ class TransactionMarkerSender:
                     await asyncio.sleep(0)  # without waiting for the earlier markers, whose disk may hang
                 while chunks and chunks[0].done() and all(chunks[0].result()):
                     chunks.popleft()  # a finished task takes hundreds of bytes
-                writes = (
-                    self._write_with_retries(tp, transactional_id, transaction, coordinator_epoch, is_cancelled)
-                    for tp in partitions[start : start + MARKERS_PER_YIELD]
-                )
-                chunks.append(asyncio.gather(*writes))
+                chunks.append(asyncio.gather(*map(write, partitions[start : start + MARKERS_PER_YIELD])))
             return all([all(await chunk) for chunk in chunks])
         finally:
             for chunk in chunks:

@@ -509,6 +509,20 @@ def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned_partit
 
 def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequest) -> ConsumerGroupMember:
     """Return the member updated with the fields that are present in the heartbeat."""
+    is_unchanged = (
+        request.instance_id in (None, member.instance_id)
+        and request.rack_id in (None, member.rack_id)
+        and request.rebalance_timeout_ms
+        is request.server_assignor
+        is request.topic_names
+        is request.topic_regex
+        is None
+        and (request.client_id, request.client_host, request.tenant)
+        == (member.client_id, member.client_host, member.tenant)
+        and member.classic_info is None
+    )
+    if is_unchanged:
+        return member
 
     def or_default(value: R | None, default: R) -> R:
         return default if value is None else value

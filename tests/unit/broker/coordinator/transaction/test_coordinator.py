@@ -83,6 +83,13 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     assert len(rig.markers(*T0)) == 1
 
 
+async def test_markers_that_do_not_wait_are_written_in_one_event_loop_iteration() -> None:
+    rig = TransactionRig()
+    await end_txn(rig, await rig.begin("x", T0, T1, U0))
+    await settle(1)
+    assert [len(rig.markers(*tp)) for tp in (T0, T1, U0)] == [1, 1, 1]
+
+
 @pytest.mark.parametrize("server_version", [0, 1])
 async def test_older_transaction_version_does_not_bump_epoch_of_v2_client(server_version: int) -> None:
     rig = TransactionRig(server_version=server_version)
