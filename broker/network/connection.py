@@ -7,6 +7,7 @@
   requests are buffered up to a limit. The socket is still read in the meantime, so that a disconnect is detected.
 - Produce is pipelined: once a request has appended its batches and only its response is delayed, later Produce requests
   are processed. Any other request waits for all earlier responses.
+- Small responses to small requests may be sent together with those of other connections (see `send_batch.py`).
 - Processing pauses while the socket cannot accept earlier responses.
 - A request that closes the connection does so after the responses to earlier requests.
 - After EOF or a reset, complete requests that were already received are still processed, because an acks=0 producer may
@@ -31,6 +32,7 @@ from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import get_run_queue
+from odradek.broker.network.send_batch import SendBatch
 from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
 from odradek.broker.network.transport import Transport
 from odradek.broker.runtime.tasks import TaskOwner
@@ -208,6 +210,7 @@ class ConnectionResources:
         "request_memory",
         "response_memory",
         "run_queue",
+        "send_batch",
         "shared_buffer",
         "tasks",
     )
@@ -228,6 +231,7 @@ class ConnectionResources:
         self.request_memory = request_memory or RequestMemory(ResourceLimit())
         self.response_memory = response_memory or ResponseMemory(ResourceLimit())
         self.run_queue = get_run_queue()
+        self.send_batch = SendBatch(self.loop)
         self.dispatcher = dispatcher
         self.tasks = tasks
         self.max_frame_bytes = max_frame_bytes
@@ -437,6 +441,7 @@ class Connection:
             # New input has separate turns, so that it does not wait for all busy connections of its own tenant.
             self._is_resume_scheduled = True
             self._resources.run_queue.add(self._on_turn_to_read, f"new {self.context.tenant}")
+            self._read_ahead()
             return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)
@@ -471,9 +476,25 @@ class Connection:
                 shared_buffer[:buffered_bytes] = self.recv_buffer
             self._process_frames(shared_buffer, buffered_bytes + received_bytes, now_ns)
 
+    def _read_ahead(self) -> None:
+        """Buffer a small request that must wait for its turn, which is much cheaper than unregistering the socket."""
+        resources = self._resources
+        if self.recv_buffer or self.large_frame is not None or resources.request_memory.is_buffering_restricted:
+            return
+        try:
+            received_bytes = self._transport.recv_into(resources.shared_buffer[:SMALL_REQUEST_BYTES])
+        except (BlockingIOError, InterruptedError):
+            return
+        except OSError:
+            self.close()
+            return
+        self.last_active = resources.loop.time()
+        self._set_recv_buffer(memoryview(bytearray(resources.shared_buffer[:received_bytes])))
+
     def _on_turn_to_read(self) -> None:
+        is_drained = 0 < len(self.recv_buffer) < SMALL_REQUEST_BYTES
         self._on_scheduled_resume()
-        if self._is_reading and not self.closed:
+        if self._is_reading and not self.closed and (self.recv_buffer or not is_drained):
             self._on_readable()
 
     def _set_recv_buffer(self, data: memoryview) -> None:
@@ -577,7 +598,11 @@ class Connection:
             self._set_recv_buffer(memoryview(bytearray(buffer[position:end])))
         else:
             self.recv_buffer = buffer[position:end]
-        self._finish_iteration()
+        if position == end <= SMALL_REQUEST_BYTES and 0 < self.send_queue.size_bytes <= SMALL_REQUEST_BYTES:
+            resources.send_batch.add(self._finish_iteration, now_ns)
+        else:
+            resources.send_batch.flush()
+            self._finish_iteration()
 
     def _can_process(self, buffer: memoryview, start: int, end: int) -> bool:
         """Return whether the request that begins at buffer[start:end] may be processed. Flushes a full send queue."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
+from itertools import repeat, starmap
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from odradek.broker.runtime.tasks import start_inline
 from odradek.broker.runtime.threads import current_threads
@@ -17,7 +18,7 @@ SLICE_NS = 2_000_000
 """How long a request may block the event loop before it yields."""
 SCAN_SLICE_NS = 1_000_000
 """The same for periodic scans and monitoring, which should disturb requests less."""
-MIN_STEPS = 8
+MIN_STEPS: Final = 8
 MAX_SUSPENDED_CALLS = 1_024
 
 
@@ -109,7 +110,7 @@ def iter_snapshot(items: Iterable[T]) -> Iterator[T]:
         items: Copied immediately.
     """
     remaining = deque(items)
-    return (remaining.popleft() for _ in range(len(remaining)))
+    return starmap(remaining.popleft, repeat((), len(remaining)))
 
 
 async def collect(items: Iterable[T]) -> list[T]:
@@ -158,18 +159,36 @@ async def gather_sliced(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return results
 
 
-async def sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> AsyncIterator[T]:
+class _SlicedIterator(Generic[T]):
+    """Not an async generator, because mypyc cannot compile those and the event loop tracks each in a weak set."""
+
+    __slots__ = ("_has_started", "_items", "_time_slice")
+
+    def __init__(self, items: Iterator[T], time_slice: TimeSlice) -> None:
+        self._items = items
+        self._time_slice = time_slice
+        self._has_started = False
+
+    def __aiter__(self) -> _SlicedIterator[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        if self._has_started and self._time_slice.step():
+            await asyncio.sleep(0)
+        self._has_started = True
+        for item in self._items:
+            return item
+        raise StopAsyncIteration
+
+
+def sliced(items: Iterable[T], time_slice: TimeSlice | None = None) -> AsyncIterator[T]:
     """Iterate with `async for`, yielding to the event loop after each time slice.
 
     Args:
         items: It must not be a collection that other tasks modify.
         time_slice: Shared by nested loops, whose steps then add up.
 
-    Yields:
-        The items in order. No other task runs between reading an item from `items` and yielding it.
+    Returns:
+        The items in order. No other task runs between reading an item from `items` and returning it.
     """
-    time_slice = time_slice or TimeSlice()
-    for item in items:
-        yield item
-        if time_slice.step():
-            await asyncio.sleep(0)
+    return _SlicedIterator(iter(items), time_slice or TimeSlice())

@@ -9,6 +9,7 @@ In addition to passing `mypy --strict`, a compiled module must not:
 
 - bind two exception types to the same `except ... as` name in one function;
 - rely on `raise ... from`, which sets only `__context__` and not `__cause__`;
+- rely on a generator expression being lazy, because it is evaluated like a list comprehension;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
 - test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);
 - let `i64` arithmetic leave the int64 range, where compiled code wraps and Python does not. `int + i64` is an `i64`, so
@@ -51,11 +52,16 @@ MODULES = (
     "odradek.broker.coordinator.group.offsets",
     "odradek.broker.coordinator.group.records",
     "odradek.broker.coordinator.group.shard",
+    "odradek.broker.coordinator.runtime.admission",
+    "odradek.broker.coordinator.runtime.fair_queue",
     "odradek.broker.coordinator.runtime.replay",
+    "odradek.broker.coordinator.runtime.runtime",
+    "odradek.broker.coordinator.runtime.tenant_headers",
     "odradek.broker.network.connection",
     "odradek.broker.network.memory",
     "odradek.broker.network.route",
     "odradek.broker.network.run_queue",
+    "odradek.broker.network.send_batch",
     "odradek.broker.network.send_queue",
     "odradek.broker.partition.acknowledgement",
     "odradek.broker.partition.durability",
@@ -65,6 +71,7 @@ MODULES = (
     "odradek.broker.partition.single_node",
     "odradek.broker.quota.rates",
     "odradek.broker.runtime.instruments",
+    "odradek.broker.runtime.slicing",
     "odradek.broker.runtime.tasks",
     "odradek.broker.security.authorizer",
     "odradek.protocol.codec.reader",
@@ -109,7 +116,7 @@ MODULES = (
     "odradek.storage.segment.segment",
     "odradek.storage.types",
 )
-"""The modules on the Produce and Fetch paths, and the inner loops of compaction, recovery and coordinator loading."""
+"""The paths of Produce, Fetch and coordinator writes, and the inner loops of compaction, recovery and loading."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"

@@ -56,7 +56,7 @@ COUNTED_METHODS = {
     QuorumController: ("refresh", "_execute"),
     SharedController: ("refresh", "_execute"),
     ClusterHosting: ("on_produce_rejected",),
-    CoordinatorRuntime: ("get_shard", "_schedule"),
+    CoordinatorRuntime: ("get_shard", "schedule", "execute", "submit"),
     RemoteLogReader: ("read",),
 }
 """Work that may need neither a wait nor a task, unlike a call of a disk, a database, a store or another broker."""

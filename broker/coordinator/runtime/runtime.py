@@ -29,8 +29,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterator, Sequence
 from enum import Enum
 from functools import partial
-from itertools import islice
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from itertools import chain, islice
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import (
     CoordinatorError,
@@ -63,25 +63,25 @@ from odradek.storage.producers.verification import VerificationGuard
 
 S = TypeVar("S", bound=CoordinatorShard)
 
-logger = logging.getLogger(__name__)
+logger: Final = logging.getLogger(__name__)
 
 LOAD_RECORDS_PER_YIELD = 1_000
 """Records to replay before yielding to the event loop during a load (about 2 ms for offset commits)."""
 
-RECORD_OVERHEAD_BYTES = 31
+RECORD_OVERHEAD_BYTES: Final = 31
 """Upper bound on per-record overhead: varints, attributes and timestamp delta."""
 
-MAX_SHARED_BATCH_BYTES = 256 * 1024
+MAX_SHARED_BATCH_BYTES: Final = 256 * 1024
 """Size limit for a batch that combines several commands. Larger batches only delay the responses."""
 
-BULK_STEP_RECORDS = 500
-MAX_CHUNK_RECORDS = 2_000
+BULK_STEP_RECORDS: Final = 500
+MAX_CHUNK_RECORDS: Final = 2_000
 """Writes that need not be atomic are split into chunks of this size, between which the event loop runs."""
 
-OPERATION_BYTES = 1_000
+OPERATION_BYTES: Final = 1_000
 """The memory of a queued operation without its request. Clients that disconnect leave theirs in the queue."""
 
-LINGER_BACKOFF_WRITES = 32
+LINGER_BACKOFF_WRITES: Final = 32
 """Number of batchable writes that skip lingering after a write lingered without another one joining it.
 
 This happens when a single client pipelines commits. The broker handles a connection's next commit only after responding
@@ -708,11 +708,11 @@ class CoordinatorRuntime(Generic[S]):
     def measure_usage(self) -> Iterator[Usage]:
         """Return the usage of the shards that are active now. Shards that are loaded later add their own."""
         self._loader.counted_partitions = set(self.active_partitions())
-        return (usage for shard in self.active_shards() for usage in shard.measure_usage())
+        return chain.from_iterable(map(lambda shard: shard.measure_usage(), self.active_shards()))
 
     def count_by_state(self) -> Counter[str]:
         """Count the partitions in each state, for metrics."""
-        return Counter(context.state.value for context in self._contexts.values())
+        return Counter([context.state.value for context in self._contexts.values()])
 
     @property
     def is_loading(self) -> bool:

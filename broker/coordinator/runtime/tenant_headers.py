@@ -31,7 +31,7 @@ def _encode(tenants: tuple[str, ...]) -> bytes:
     while count and tenants[count - 1] == (tenants[count - 2] if count > 1 else UNKNOWN_TENANT):
         count -= 1
     fields = [text.encode("utf-8", "surrogatepass") for tenant in tenants[:count] for text in (HEADER_KEY, tenant)]
-    return encode_varint(count) + b"".join(encode_varint(len(field)) + field for field in fields)
+    return encode_varint(count) + b"".join([encode_varint(len(field)) + field for field in fields])
 
 
 _encode_cached = lru_cache(maxsize=1024)(_encode)

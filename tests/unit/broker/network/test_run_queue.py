@@ -2,9 +2,11 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from odradek.broker.network.connection import SMALL_REQUEST_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS, UNCHECKED_REQUESTS, RunQueue
 from odradek.broker.runtime import slicing
@@ -61,6 +63,32 @@ async def test_many_readable_connections_do_not_delay_another_tenant() -> None:
     for peer in peers:
         peer.close()
     assert served.index("light") < UNCHECKED_REQUESTS + 12
+
+
+@pytest.mark.parametrize("size", [10, SMALL_REQUEST_BYTES - 4, SMALL_REQUEST_BYTES, 150_000])
+async def test_queued_requests_arrive_intact_and_small_ones_keep_their_socket_registered(
+    monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    served: list[bytes] = []  # each request takes a millisecond
+    resources = create_resources(
+        SimpleNamespace(
+            monotonic_ns=lambda: len(served) * 1_000_000, execute=lambda frame, _: served.append(bytes(frame)) or []
+        )
+    )
+    payloads = [bytes([index]) * size for index in range(60)]
+    peers = [SocketPeer(resources) for _ in payloads]
+    unregistered = Mock(wraps=resources.loop.remove_reader)
+    monkeypatch.setattr(resources.loop, "remove_reader", unregistered)
+    for peer, payload in zip(peers, payloads, strict=True):
+        peer.queue(payload)
+    while len(served) < len(peers):
+        for peer in peers:
+            peer.write()
+        await asyncio.sleep(0)
+    assert sorted(served) == payloads
+    assert size >= SMALL_REQUEST_BYTES or not unregistered.called
+    for peer in peers:
+        peer.close()
 
 
 async def test_busy_handlers_take_turns_by_tenant(monkeypatch: pytest.MonkeyPatch) -> None:

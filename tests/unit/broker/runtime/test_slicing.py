@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from odradek.broker.runtime.slicing import MIN_STEPS, SCAN_SLICE_NS, SLICE_NS, TimeSlice, iter_snapshot
+from odradek.broker.runtime.slicing import MIN_STEPS, SCAN_SLICE_NS, SLICE_NS, TimeSlice, iter_snapshot, sliced
 
 
 def test_request_is_timed_after_its_first_steps() -> None:
@@ -35,3 +35,12 @@ def test_snapshot_releases_each_item_in_turn() -> None:
     assert next(snapshot) == {0}
     assert (first(), second()) == (None, {1})
     assert list(snapshot) == [{1}]
+
+
+async def test_sliced_reads_each_item_after_the_preceding_yield() -> None:
+    trace: list[object] = []
+    time_slice = TimeSlice.for_scan(count(0, SCAN_SLICE_NS).__next__)
+    asyncio.get_running_loop().call_soon(trace.append, "other work")
+    async for _ in sliced(map(trace.append, range(2)), time_slice):
+        trace.append("body")
+    assert trace == [0, "body", "other work", 1, "body"]

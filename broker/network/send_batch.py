@@ -1,0 +1,54 @@
+"""Sends the responses to consecutive small requests of different connections together.
+
+If many connections are ready, handling several requests and then sending their responses takes less CPU time than
+alternating between the two (docs/design/adr/0019-pipelined-produce-and-time-slices.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+MAX_DELAY_NS: Final = 1_000_000
+"""A batch ends with the first request that starts this long after its first one, or with the event loop iteration."""
+MIN_USEFUL_SIZE: Final = 3
+BACKOFF_RESPONSES: Final = 64
+"""After an event loop iteration that delayed fewer than MIN_USEFUL_SIZE responses, this many are not delayed."""
+
+
+class SendBatch:
+    """The sends that are delayed in the current event loop iteration."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._sends: list[Callable[[], None]] = []
+        self._deadline_ns = 0
+        self._iteration_count = 0
+        self._backoff_remaining = BACKOFF_RESPONSES
+
+    def add(self, send: Callable[[], None], started_ns: int) -> None:
+        """Call `send` now or later in this event loop iteration, for a request that began at `started_ns`."""
+        if self._backoff_remaining:
+            self._backoff_remaining -= 1
+            send()
+            return
+        if not self._iteration_count:
+            self._loop.call_soon(self._end_iteration)
+        self._iteration_count += 1
+        self._sends.append(send)
+        if len(self._sends) == 1:
+            self._deadline_ns = started_ns + MAX_DELAY_NS
+        elif started_ns >= self._deadline_ns:
+            self.flush()
+
+    def flush(self) -> None:
+        """Run the delayed sends."""
+        while self._sends:
+            self._sends.pop(0)()
+
+    def _end_iteration(self) -> None:
+        if self._iteration_count < MIN_USEFUL_SIZE:
+            self._backoff_remaining = BACKOFF_RESPONSES
+        self._iteration_count = 0
+        self.flush()
