@@ -512,11 +512,10 @@ def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequ
     is_unchanged = (
         request.instance_id in (None, member.instance_id)
         and request.rack_id in (None, member.rack_id)
-        and request.rebalance_timeout_ms
-        is request.server_assignor
-        is request.topic_names
-        is request.topic_regex
-        is None
+        and request.rebalance_timeout_ms is None
+        and request.server_assignor is None
+        and request.topic_names is None
+        and request.topic_regex is None
         and (request.client_id, request.client_host, request.tenant)
         == (member.client_id, member.client_host, member.tenant)
         and member.classic_info is None
